@@ -183,6 +183,8 @@ class MarkStepped(Command, frozen=True, gc=False, kw_only=True):
     generation: int
     stepped_at: float
     """When the last one had."""
+    resume_step: int | None = None
+    """Steps that were done when they began, where that showed only now."""
 
 
 class PlaceSpares(Command, frozen=True, gc=False, kw_only=True):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 3
+NEWEST: Final = 4
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -33,6 +33,7 @@ BROUGHT: Final[dict[int, str]] = {
     2: "time limits, early stopping, evaluation by steps, precision, accumulated and clipped gradients, weights from a "
     "file, and stopping a job that recovers",
     3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
+    4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -46,6 +47,7 @@ FIELDS: Final[dict[str, int]] = {
     "Job.stopped": 2,
     "Job.limited": 2,
     "Cause.step": 2,
+    "MarkStepped.resume_step": 4,
     "JobSpec.precision": 2,
     "JobSpec.evaluate_every_n_steps": 2,
     "JobSpec.early_stopping": 2,
@@ -54,6 +56,14 @@ FIELDS: Final[dict[str, int]] = {
     "Hyperparameters.clip_norm": 2,
     "Hyperparameters.drop_last": 2,
     "InitFrom.file": 2,
+    "JobSpec.script": 4,
+    "JobSpec.on_restart": 4,
+    "JobSpec.standby": 4,
+    "JobSpec.env": 4,
+    "JobSpec.code": 4,
+    "JobSpec.keep": 4,
+    "JobSpec.environment": 4,
+    "JobSpec.secrets": 4,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

@@ -35,6 +35,8 @@ class JobStatus(StrEnum):
         return self in TERMINAL
 
 
+ENDURANCE_S = 300.0
+"""A generation of a script that ran for so long has made progress."""
 STOPPED = "STOPPED"
 """How a job ended that was stopped on request; its status is CANCELLED."""
 
@@ -407,10 +409,17 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """Whether a checkpoint was asked for that is not committed yet."""
         return self.save_request > self.saved_request
 
-    def made_progress(self, highest_step: int) -> bool:
-        """Whether the present generation got further than any before it, given the steps that it completed."""
+    def made_progress(self, highest_step: int, at: float) -> bool:
+        """Whether the present generation, which fails ``at`` this time, got further than any before it, given the steps that
+        it completed.
+
+        What a script saves is not known, nor always its step: that it ran for long counts as well.
+        """
         committed = any(one.generation in self.generation_numbers for one in self.checkpoints)
-        return committed or highest_step > self.highest_step
+        running_at = self.generation.running_at if self.generation else None
+        lasted = self.spec.script is not None and running_at is not None
+        endured = lasted and at - (running_at or at) >= ENDURANCE_S
+        return committed or endured or highest_step > self.highest_step
 
     def is_to_blame(self, node: str, worker: int) -> bool:
         """Whether a process is why a generation failed."""

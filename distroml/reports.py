@@ -130,6 +130,27 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     """The final checkpoint that it contributed to, None where checkpoints are off."""
 
 
+class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
+    """How a script ended before it had done its work. Its worker lives on, and can start it again."""
+
+    exit_code: int
+    """As of ``subprocess``: negative for a signal."""
+    at: float
+    error: str = ""
+    """Last line of its traceback; empty where it left none."""
+    traceback: str = ""
+
+
+class Standby(Struct, frozen=True, gc=False, kw_only=True):
+    """The process that a worker keeps ready to take over from its script."""
+
+    pid: int
+    ready: bool
+    """False while it still imports."""
+    memory_bytes: int = 0
+    """What it alone holds."""
+
+
 class Former(Struct, frozen=True, gc=False, kw_only=True):
     """What a rank saved in the generation that it left by a planned change; its shards may become durable later."""
 
@@ -189,6 +210,13 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     stopped_s: float = 0.0
     """For how long its process has been stopped (SIGSTOP, a debugger), as its agent sees it."""
     ended_at: float | None = None
+    program_pid: int | None = None
+    """Process id of the script that the worker runs."""
+    signs_of_life: int = 0
+    """Grows while that script uses its processor or prints something."""
+    program_end: ProgramEnd | None = None
+    """How that script failed in the present generation."""
+    standby: Standby | None = None
 
     def former_of(self, generation: int | None) -> Former | None:
         """What is still to be known of what it saved in ``generation``, once it has left that by a planned change."""

@@ -40,6 +40,19 @@ Name = Annotated[
         description=NAME_RULE,
     ),
 ]
+MAX_COMMAND_CHARACTERS = 16_384
+"""Of a script's command line."""
+MAX_PATH_CHARACTERS = 4096
+MAX_PATTERNS = 64
+MAX_VARIABLES = 256
+_VariableName = Annotated[str, Meta(pattern=r"^[A-Za-z_][A-Za-z0-9_]*\Z", max_length=255)]
+_Variables = Annotated[
+    dict[
+        _VariableName,
+        Annotated[str, Meta(max_length=MAX_COMMAND_CHARACTERS)] | int | float,
+    ],
+    Meta(max_length=MAX_VARIABLES),
+]
 OptionValue = bool | int | float | Annotated[str, Meta(max_length=MAX_OPTION_CHARACTERS)]
 Options = Annotated[
     dict[Annotated[str, Meta(max_length=63)], OptionValue], Meta(max_length=MAX_OPTIONS)
@@ -344,6 +357,76 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="package.module:AdapterClass on the node's path; replaces model and dataset"
         ),
     ] = None
+    script: (
+        Annotated[
+            str,
+            Meta(
+                max_length=MAX_COMMAND_CHARACTERS,
+                description="command of a script of your own, such as 'python train.py --lr 0.1', which each worker runs as "
+                "under torchrun; replaces entrypoint, model and dataset",
+            ),
+        ]
+        | None
+    ) = None
+    on_restart: Annotated[
+        str,
+        Meta(
+            max_length=MAX_COMMAND_CHARACTERS,
+            description="what is added to the script's command when it starts again after it has saved something, such as "
+            "'--init_from=resume'",
+        ),
+    ] = ""
+    standby: Annotated[
+        bool,
+        Meta(
+            description="whether each worker of a script keeps a second process ready, stopped before it does anything, which "
+            "takes over after a failure; it costs memory"
+        ),
+    ] = True
+    env: Annotated[
+        _Variables, Meta(description="environment variables of the workers; not for secrets")
+    ] = {}
+    code: (
+        Annotated[
+            str,
+            Meta(
+                max_length=MAX_PATH_CHARACTERS,
+                description="the code that goes along: in a file a directory, which 'distroml submit' sends; in the API the "
+                "name that POST /api/code gave it",
+            ),
+        ]
+        | None
+    ) = None
+    keep: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARACTERS)], ...],
+        Meta(
+            max_length=MAX_PATTERNS,
+            description="which of the files that a script writes survive their node, as patterns of .gitignore's kind",
+        ),
+    ] = ("*",)
+    environment: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=MAX_PATH_CHARACTERS,
+                description="a requirements or lock file in the code, whose packages each node installs once for the script",
+            ),
+        ]
+        | None
+    ) = None
+    secrets: Annotated[
+        tuple[_VariableName, ...],
+        Meta(
+            max_length=MAX_VARIABLES,
+            description="names of secrets that the nodes have; workers get them as environment variables",
+        ),
+    ] = ()
+
+    @property
+    def saves(self) -> bool:
+        """Whether its workers save checkpoints; what a script saves is its own."""
+        return self.checkpointing.enabled and self.script is None
 
 
 def parse_spec(body: bytes) -> JobSpec:

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.misspelt import field_types
+from distroml.spec_scripts import check_script
 from distroml.store_urls import parse_store
 from distroml.text.lookalikes import lookalike
 
@@ -97,6 +98,10 @@ def value_types(kind: type[Struct], *, has_program: bool) -> dict[str, type]:
 
 def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
+    check_script(spec)
+    if spec.script is not None:
+        _check_workers(spec)
+        return
     for path, (available, planned) in _CHOICES.items():
         if spec.entrypoint is not None and path in ("model", "dataset"):
             continue
@@ -140,12 +145,7 @@ def check(spec: JobSpec) -> None:
         raise InvalidSpec(
             "early_stopping.min_delta must be a finite number.", field="early_stopping.min_delta"
         )
-    fewest = spec.resources.min_workers
-    if fewest is not None and fewest > spec.resources.workers:
-        raise InvalidSpec(
-            f"resources.min_workers ({fewest}) must not exceed resources.workers ({spec.resources.workers}).",
-            field="resources.min_workers",
-        )
+    _check_workers(spec)
     if spec.entrypoint is not None:
         if not _ENTRYPOINT.match(spec.entrypoint) or len(spec.entrypoint) > 255:
             raise InvalidSpec(
@@ -170,6 +170,15 @@ def check(spec: JobSpec) -> None:
                 f"model_options.width ({width}) must be a multiple of model_options.heads ({heads}).",
                 field="model_options.width",
             )
+
+
+def _check_workers(spec: JobSpec) -> None:
+    fewest = spec.resources.min_workers
+    if fewest is not None and fewest > spec.resources.workers:
+        raise InvalidSpec(
+            f"resources.min_workers ({fewest}) must not exceed resources.workers ({spec.resources.workers}).",
+            field="resources.min_workers",
+        )
 
 
 def _check_batch(spec: JobSpec) -> None:

@@ -34,6 +34,10 @@ def _request_checkpoint(
     state: ClusterState, context: Context, command: c.RequestCheckpoint
 ) -> Change:
     job = find_job(state, command.job_id)
+    if job.spec.script is not None:
+        raise Refused(
+            "conflict", f"Job '{job.job_id}' runs a script, which saves its state by itself."
+        )
     if not job.spec.checkpointing.enabled:
         raise Refused(
             "conflict",

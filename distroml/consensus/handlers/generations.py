@@ -53,7 +53,8 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
             incidents[-1],
             next_generation=generation.number,
             formed_at=context.at,
-            resume_step=generation.resume_step,
+            # From where a script goes on, nobody knows before it does.
+            resume_step=generation.resume_step if job.spec.script is None else None,
         )
         incidents = (*incidents[:-1], recovering)
     return moved(
@@ -162,6 +163,8 @@ def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped)
     if last is None or last.next_generation != command.generation:
         raise Refused("wrong-status", f"generation {command.generation} ends no incident")
     stepped = replace(last, first_step_at=command.stepped_at)
+    if command.resume_step is not None:
+        stepped = replace(stepped, resume_step=command.resume_step)
     incidents = (*job.incidents[:-1], stepped)
     event = new_event(
         context, "recovered", job_id=job.job_id, incident=last.number, phases_ms=stepped.phases_ms
@@ -174,7 +177,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         state, command.job_id, command.generation, S.STARTING, S.RUNNING, S.CHECKPOINTING
     )
     counted = command.cause.kind not in BLAMELESS
-    strikes = 0 if job.made_progress(command.highest_step) else job.strikes
+    strikes = 0 if job.made_progress(command.highest_step, context.at) else job.strikes
     return moved(
         state,
         job,

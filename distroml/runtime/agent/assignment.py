@@ -41,10 +41,19 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
     store_dir: Path
     stores: StoreSettings = StoreSettings()
     worker_threads: int = 1
+    secrets_dir: Path | None = None
 
     @property
     def log_dir(self) -> Path:
         return self.data_dir / "workers"
+
+    @property
+    def blob_dir(self) -> Path:
+        return self.data_dir / "blobs"
+
+    def run_dir(self, run_id: str) -> Path:
+        """Where a run has its code, and its script works."""
+        return self.data_dir / "runs" / run_id
 
 
 class Process(Struct, frozen=True, kw_only=True):
@@ -145,6 +154,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
     outgoing = job.outgoing.number if job.outgoing else None
     trains_on = process is not None and process.joined == outgoing and process.phase in _AT_WORK
     source = job.source_of(generation)
+    nodes = list(dict.fromkeys(one.node for one in members)) if job.spec.script else []
     return Join(
         generation=generation.number,
         rank=rank,
@@ -154,6 +164,9 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         weights_only=generation.from_initial and job.takes_weights_only,
         resume_step=generation.resume_step,
         at_boundary=generation.planned and trains_on,
+        local_world_size=sum(one.node == member.node for one in members) if nodes else 1,
+        node_rank=nodes.index(member.node) if nodes else 0,
+        node_count=len(nodes) or 1,
     )
 
 
@@ -174,6 +187,10 @@ def worker_plan(
         log_path=str(log_path(settings.log_dir, job.run_id, worker)),
         threads=settings.worker_threads,
         join=join,
+        run_dir=str(settings.run_dir(job.run_id)),
+        blob_dir=str(settings.blob_dir),
+        environments_dir=str(settings.data_dir / "environments"),
+        secrets_dir=str(settings.secrets_dir or settings.data_dir / "secrets"),
     )
 
 

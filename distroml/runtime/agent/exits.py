@@ -155,10 +155,7 @@ class Exits:
         if not local.alive:
             return
         self._output.ship_log(local)
-        silent = now_s - local.heard_s > 2 * PULSE_S
-        local.stopped_at(
-            now_s if silent and local.fact.pid and is_stopped(local.fact.pid) else None
-        )
+        local.stopped_at(now_s if _is_stopped(local, now_s) else None)
         if local.patience_ends_s is not None and now_s >= local.patience_ends_s:
             if local.exit_code is not None:
                 self._end(local)
@@ -167,6 +164,13 @@ class Exits:
         unanswered = local.fact.pid is None and local.exit_code is None
         if local.alive and unanswered and now_s - local.spawned_s >= SPAWN_TIMEOUT_S:
             self._replace_spawner(f"the forkserver did not answer for {SPAWN_TIMEOUT_S:g} s")
+
+
+def _is_stopped(local: LocalWorker, now_s: float) -> bool:
+    """Whether a worker's process is stopped, or that of the script which it runs."""
+    silent = now_s - local.heard_s > 2 * PULSE_S
+    pids = (local.fact.pid if silent else None, local.fact.program_pid)
+    return any(pid is not None and is_stopped(pid) for pid in pids)
 
 
 def _without_link(local: LocalWorker) -> str:

@@ -265,6 +265,9 @@ class LocalWorker:
             timing=message.timing or fact.timing,
             waiting_s=message.waiting_s,
             evaluating=message.evaluating,
+            program_pid=message.program_pid,
+            signs_of_life=message.signs_of_life,
+            standby=message.standby,
             step_at=host_time() if stepped else fact.step_at,
         )
         return entered or message.marks is not None
@@ -280,6 +283,7 @@ class LocalWorker:
                 parked_at=message.at,
                 parked_reason=message.reason[:MAX_REASON_CHARS],
                 bereft=message.bereft,
+                program_end=message.program_end,
                 rendezvous={},
                 waiting_s=0.0,
             )
@@ -305,6 +309,8 @@ class LocalWorker:
             parked_at=None,
             parked_reason="",
             bereft=False,
+            program_pid=None,
+            program_end=None,
             shards=(),
             abandoned=(),
             rendezvous={},

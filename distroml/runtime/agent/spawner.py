@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.host import open_files
-from distroml.levels import sparing
+from distroml.levels import FIRST, beyond, sparing
 from distroml.runtime.agent.other_versions import end_other_versions
 from distroml.runtime.control.framing import BadFrame, read_messages
 from distroml.runtime.control.host_clock import clock_environment
@@ -40,7 +40,10 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
     encode_frame,
 )
+from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.coordinator.evidence import signal_name
+from distroml.spec import JobSpec
+from distroml.spec_scripts import variables_of
 
 RESTART_FIRST_S = 0.2
 RESTART_MOST_S = 10.0
@@ -73,6 +76,7 @@ def environment(inherited: Mapping[str, str]) -> dict[str, str]:
     made = {**_DEFAULTS, **inherited}
     if made["PYTHONHASHSEED"] in ("", "random"):  # as many images of containers have it
         made["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
+    made[FILLED_IN] = ",".join(name for name in _DEFAULTS if made[name] != inherited.get(name))
     return made
 
 
@@ -103,6 +107,8 @@ class Spawner:
         self._writer: asyncio.StreamWriter | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._pid: int | None = None
+        self._level = FIRST
+        """Up to which the forkserver knows what a specification may have."""
         self._told = ""
         """What the forkserver said of its imports."""
         self._exit_code: int | None = None
@@ -139,13 +145,24 @@ class Spawner:
             await asyncio.gather(self.task, return_exceptions=True)
             self._listen.unlink(missing_ok=True)
 
+    def ready_for(self, spec: JobSpec) -> bool:
+        """Whether a worker with this specification can be asked for.
+
+        A forkserver that an earlier version started, and that does not know a field of it, is replaced.
+        """
+        if self.ready and (field := beyond(self._level, spec)):
+            self.replace(f"an earlier version started it, which does not know {field}")
+            self.ready = False
+        return self.ready
+
     def spawn(self, plan: WorkerPlan) -> None:
         """Ask for one worker; ``spawned`` or ``failed`` answers, or ``lost`` if all is over."""
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         # The forkserver may be one that an earlier version started, which knows fewer fields.
+        env = {} if plan.spec.script else variables_of(plan.spec.env)
         plan = msgspec.structs.replace(plan, spec=sparing(plan.spec))
-        self._writer.write(encode_frame(Spawn(plan=plan, env={})))
+        self._writer.write(encode_frame(Spawn(plan=plan, env=env)))
 
     async def _keep_running(self) -> None:
         pause_s = RESTART_FIRST_S
@@ -250,8 +267,8 @@ class Spawner:
 
     def _handle(self, message: FromForkserver) -> None:
         match message:
-            case Ready(pid=pid):
-                self._pid = pid
+            case Ready(pid=pid, level=level):
+                self._pid, self._level = pid, level
                 self.ready, self.unfit = True, ""
                 self._looked.set()
                 self._events.ready()

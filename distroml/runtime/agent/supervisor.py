@@ -20,7 +20,7 @@ import msgspec
 
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
-from distroml.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, duties, next_join
 from distroml.runtime.agent.exits import Exits, kill_group
 from distroml.runtime.agent.key_exchange import KeyExchange, have_joined
@@ -289,7 +289,7 @@ class Supervisor:
             self._changed()
 
     def _spawn(self, job: Job, join: Join | None) -> None:
-        if not self._spawner.ready:
+        if not self._spawner.ready_for(job.spec):
             return
         plan, local = self._roster.spawned(job, join, self._monotonic())
         path = Path(plan.log_path)
@@ -385,7 +385,7 @@ class Supervisor:
             case control.Arrive(generation=generation, name=name, value=value):
                 if generation == local.fact.generation:
                     self._on_arrival(local.fact, name, value)
-            case control.Failed():
+            case control.Failed() | control.Parked(program_end=ProgramEnd()):
                 self._output.ship_log(local)
                 local.update(last_lines=local.tail.last_lines)
         if local.fact.phase is not phase:

@@ -23,7 +23,7 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from distroml.reports import Marks, StepTiming, WorkerPhase
+from distroml.reports import Marks, Standby, StepTiming, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.error_text import printed
 from distroml.runtime.control.last_words import leave
@@ -79,6 +79,10 @@ class Position(NamedTuple):
     total_steps: int | None = None
     timing: StepTiming | None = None
     evaluating: bool = False
+    program_pid: int | None = None
+    """Process id of the script that the worker runs."""
+    signs_of_life: int = 0
+    standby: Standby | None = None
 
 
 class ControlLink:
@@ -374,6 +378,9 @@ def _progress(
         marks=marks,
         waiting_s=round(waiting_s, 3),
         evaluating=position.evaluating,
+        program_pid=position.program_pid,
+        signs_of_life=position.signs_of_life,
+        standby=position.standby,
     )
 
 

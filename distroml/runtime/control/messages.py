@@ -14,7 +14,16 @@ import msgspec
 from msgspec import Struct
 
 from distroml.model import Checkpoint, FailureKind
-from distroml.reports import Marks, ShardFact, StepTiming, WorkerFailure, WorkerOutcome, WorkerPhase
+from distroml.reports import (
+    Marks,
+    ProgramEnd,
+    ShardFact,
+    Standby,
+    StepTiming,
+    WorkerFailure,
+    WorkerOutcome,
+    WorkerPhase,
+)
 from distroml.runtime.control.barrier import BarrierName, BarrierValue
 from distroml.spec import JobSpec
 from distroml.store_urls import StoreSettings
@@ -52,6 +61,11 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """A planned change: the ranks leave the present generation together after a whole step. Otherwise at once."""
     host: str = ""
     """Where the rank listens for others; empty: at the plan's ``host``."""
+    local_world_size: int = 1
+    """Ranks on its node; this and what follows are told to scripts only."""
+    node_rank: int = 0
+    """Place of its node among those that have ranks, in the order of these."""
+    node_count: int = 1
 
     @property
     def steps_done(self) -> int:
@@ -80,6 +94,12 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     threads: int = 1
     join: Join | None = None
     """Its first generation; None: a hot spare, which prepares everything and waits."""
+    run_dir: str = ""
+    """What belongs to the run on this node: its code, and what its script writes."""
+    blob_dir: str = ""
+    """This node's copies of code and of the files of scripts."""
+    environments_dir: str = ""
+    secrets_dir: str = ""
 
 
 class MetricRecord(Struct, frozen=True, array_like=True):
@@ -131,6 +151,11 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     """For how long it has been in its present collective; 0 outside of one."""
     evaluating: bool = False
     """Between two steps, in the adapter's ``evaluate``."""
+    program_pid: int | None = None
+    """Process id of the script that it runs."""
+    signs_of_life: int = 0
+    """Grows while that script does something."""
+    standby: Standby | None = None
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):
@@ -145,6 +170,8 @@ class Parked(Struct, frozen=True, tag=True, kw_only=True):
     """False where it never got one; ``step`` is what it was to begin with then."""
     bereft: bool = False
     """It left since no rank had the state that the generation was to go on from."""
+    program_end: ProgramEnd | None = None
+    """It left because its script failed."""
 
 
 class ShardDurable(Struct, frozen=True, tag=True, kw_only=True):
@@ -309,6 +336,8 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
     """forkserver -> agent: everything is imported; spawns sent earlier were queued, not lost."""
 
     pid: int
+    level: int = 3
+    """The newest level whose specifications it can read (``distroml.levels``)."""
 
 
 class Unfit(Struct, frozen=True, tag=True, kw_only=True):

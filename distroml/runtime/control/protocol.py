@@ -20,6 +20,10 @@ upgrade to a higher number ends the workers of each node as it restarts, so do n
 """
 
 
+FILLED_IN: Final = "DISTROML_FILLED_IN"
+"""Variable that names those which the agent gave its workers because the node has none. Scripts are run without them."""
+
+
 def rendezvous_prefix(generation: int) -> str:
     """Prefix of the keys through which the ranks of a generation find each other."""
     return f"g{generation}/v{WORKER_PROTOCOL}/"

@@ -15,6 +15,7 @@ from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import MAX_REASON_BYTES, Blame, clip, ranks_text
 from distroml.runtime.coordinator.facts import lasted_s, sighting_of
 
+SCRIPT_KEEPS = "what its script had saved is kept"
 DIGEST_CHARS = 12
 """Characters of a digest that are shown in a sentence."""
 
@@ -67,7 +68,7 @@ def conclude(
         reason = f"generation {run.generation.number}: {verdict.reason}"
         return finish(run, JobStatus.FAILED, reason, because=verdict)
     first = outcomes[min(outcomes)]
-    saves = run.job.spec.checkpointing.enabled
+    saves = run.job.spec.saves
     problem = final_checkpoint_problem(turn, run, first, at) if saves else ""
     if problem is None:
         return None
@@ -84,7 +85,13 @@ def conclude(
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))
     who = f"{len(outcomes)} workers" if len(outcomes) > 1 else "its worker"
     same = " with the same state" if len(outcomes) > 1 else ""
-    reason = first.ended_early or f"{who} finished at step {first.step}{same}"
+    if run.job.spec.script is not None:
+        step = f" after {first.step} steps" if first.step else ""
+        same = f" on all {len(outcomes)} workers" if len(outcomes) > 1 else ""
+        who, finished = "its script", f"has ended{same}{step}"
+    else:
+        finished = f"finished at step {first.step}{same}"
+    reason = first.ended_early or f"{who} {finished}"
     if problem:
         reason += f"; no final checkpoint because {problem}"
     return finish(run, JobStatus.COMPLETED, reason, result)
@@ -151,6 +158,8 @@ def _patience_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
 
 
 def _left_text(job: Job, problem: str) -> str:
+    if job.spec.script is not None:
+        return f"{problem}; {SCRIPT_KEEPS}" if problem else SCRIPT_KEEPS
     if not job.spec.checkpointing.enabled:
         return f"{problem}; checkpoints are off" if problem else "checkpoints are off"
     return f"no final checkpoint because {problem}; {kept_text(job)}" if problem else kept_text(job)

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
-from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerPhase
+from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerFailure, WorkerPhase
 from distroml.runtime.coordinator.facts import (
     Facts,
     ReconcilerSettings,
@@ -262,6 +262,8 @@ def _silent_s(scene: _Scene, member: Member) -> float:
 
 
 def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
+    runs_on = _is_bereft(fact) or fact.program_end is not None
+    fact = _as_its_program(fact)
     failure = fact.failure
     ended_at = fact.ended_at or fact.parked_at or fact.started_at
     return Evidence(
@@ -271,8 +273,23 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
         said=describe_end(fact),
         at=failure.at if failure else ended_at,
         echo=_is_echo(fact),
-        culprit=None if _is_bereft(fact) else Culprit(member.node, fact.worker),
+        culprit=None if runs_on else Culprit(member.node, fact.worker),
         fact=fact,
+    )
+
+
+def _as_its_program(fact: WorkerFact) -> WorkerFact:
+    """A worker whose script failed, as if it were the script's own process."""
+    end = fact.program_end
+    if end is None:
+        return fact
+    failure = None
+    if end.error:
+        failure = WorkerFailure(
+            kind=FailureKind.ERROR, error=end.error, traceback=end.traceback, at=end.at
+        )
+    return replace(
+        fact, failure=failure, exit_code=end.exit_code, ended_at=end.at, pid=fact.program_pid
     )
 
 
@@ -284,13 +301,14 @@ def _is_bereft(fact: WorkerFact) -> bool:
 def _kind_of_end(fact: WorkerFact) -> FailureKind:
     if _is_bereft(fact):
         return FailureKind.STATE_GONE
-    return FailureKind.ERROR if fact.phase is WorkerPhase.PARKED else FailureKind.EXIT
+    parked = fact.phase is WorkerPhase.PARKED and fact.exit_code is None
+    return FailureKind.ERROR if parked else FailureKind.EXIT
 
 
 def _is_echo(fact: WorkerFact) -> bool:
     failure = fact.failure
     if failure is None:
-        return fact.phase is WorkerPhase.PARKED and not fact.bereft
+        return fact.phase is WorkerPhase.PARKED and not fact.bereft and fact.exit_code is None
     if failure.kind in CHECKPOINT_ERRORS:
         return False
     return failure.collateral or _ECHO.search(failure.error) is not None

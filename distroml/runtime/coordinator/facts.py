@@ -131,7 +131,7 @@ class Sighting(Struct, frozen=True, gc=False, kw_only=True):
     finished_since_s: float | None = None
     """First sight of outcomes of all its ranks."""
     steps: int = 0
-    """Sum of the steps of all ranks; grows while they train."""
+    """Sum of the steps of all ranks, and of what else scripts show of themselves; grows while they are at work."""
     evaluating: int = 0
     """Ranks that evaluate."""
     still_since_s: float = 0.0
@@ -331,7 +331,8 @@ def _sighting(before: Sighting | None, job: Job, facts: Facts, now_s: float) -> 
     saved: list[WorkerFact | Former] = [*seen, *left]
     durable = {shard.step for one in saved for shard in one.shards}
     abandoned = {step for one in saved for step, _ in one.abandoned}
-    steps, evaluating = sum(fact.step for fact in seen), sum(fact.evaluating for fact in seen)
+    steps = sum(fact.step + fact.signs_of_life for fact in seen)
+    evaluating = sum(fact.evaluating for fact in seen)
     still = same and (steps, evaluating) == (before.steps, before.evaluating)
     abandoned |= {
         step

@@ -41,7 +41,7 @@ from distroml.runtime.coordinator.evidence import (
 )
 from distroml.runtime.coordinator.facts import seats, sighting_of
 from distroml.runtime.coordinator.failure_detector import Health
-from distroml.runtime.coordinator.hang import find_hang, find_mute
+from distroml.runtime.coordinator.hang import find_hang, find_idle, find_mute
 from distroml.runtime.coordinator.incurable import incurable
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
@@ -93,7 +93,7 @@ def fail_generation(
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = max(run.highest_step, at_work(job, turn.facts).highest_step)
-    strikes = 0 if job.made_progress(highest_step) else job.strikes
+    strikes = 0 if job.made_progress(highest_step, turn.now.wall_s) else job.strikes
     hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
     if hopeless is not None:
         return [*marks, finish(run, JobStatus.FAILED, hopeless, because=verdict)]
@@ -125,7 +125,7 @@ def _give_up(run: Running, strikes: int, reason: str, verdict: Blame) -> Decisio
 def _backoff_s(turn: Turn, job: Job, highest_step: int) -> float:
     """Pause before the next generation: none after progress, otherwise it doubles with every failure."""
     settings = turn.settings
-    if job.made_progress(highest_step):
+    if job.made_progress(highest_step, turn.now.wall_s):
         return 0.0
     return min(settings.backoff_limit_s, max(settings.backoff_base_s, job.backoff_s * 2))
 
@@ -223,7 +223,10 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     still_s = turn.now.monotonic_s - max(sighting.still_since_s, sighting.since_s)
     if len(seen) < len(run.generation.members):
         still_s = 0.0  # those that are not heard may be why: the failure detector is at it
-    found = find_hang(seen, still_s, turn.settings.hang)
+    if run.job.spec.script is not None:
+        found = find_idle(seen, still_s, turn.settings.hang)
+    else:
+        found = find_hang(seen, still_s, turn.settings.hang)
     if found is None and run.generation.running_at is not None:
         found = find_mute(seen, turn.settings.hang)
     if found is None:

@@ -28,7 +28,13 @@ from distroml.runtime.coordinator.facts import (
     workers_of,
 )
 from distroml.runtime.coordinator.node_survey import Survey
-from distroml.runtime.coordinator.scheduler import Placement, Request, describe, may_go_on
+from distroml.runtime.coordinator.scheduler import (
+    Placement,
+    Request,
+    describe,
+    may_go_on,
+    side_by_side,
+)
 
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
@@ -151,6 +157,8 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
+    if job.spec.script is not None:
+        placement, done = side_by_side(placement), None
     newest = job.origin()
     number = job.generation_number + 1
     saved = job.steps_in(newest)
@@ -161,6 +169,8 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         source = f" from {_initial_text(job)}"
     elif number > 1:
         source = f" from the checkpoint of step {saved}" if newest else " from scratch"
+        if job.spec.script is not None:
+            source = "; its script starts again"
     reason = f"generation {number}: {describe(placement.members)}{source}"
     generation = Generation(
         number=number,

@@ -30,6 +30,8 @@ class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
     steps: float = 10.0
     """Deadline in slowest steps of the job."""
     floor_s: float = 10.0
+    idle_floor_s: float = 60.0
+    """The least for scripts, which may wait for data between two steps."""
     ceiling_s: float = 600.0
     """Also the deadline while no step has been timed, and of an evaluation."""
 
@@ -54,6 +56,28 @@ def find_hang(
         still_s: for how long none of them has advanced, or begun or ended an evaluation.
     """
     return _stopped(ranks, settings) or _without_progress(ranks, still_s, settings)
+
+
+def find_idle(
+    ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
+) -> Hang | None:
+    """The same of ranks that run a script, of which less is known: it may do other things than steps for hours.
+
+    Args:
+        still_s: for how long none of them has completed a step, printed anything or used its processor.
+    """
+    at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
+    if stopped := _stopped(at_work, settings):
+        return stopped
+    if not at_work or any(fact.phase is not WorkerPhase.TRAINING for fact in at_work.values()):
+        return None
+    if still_s < max(deadline_s(at_work, settings), settings.idle_floor_s):
+        return None
+    said = f"hangs: no rank did anything for {still_s:.0f} s"
+    if len(at_work) < len(ranks):
+        done = ", ".join(str(rank) for rank in sorted(ranks.keys() - at_work.keys()))
+        said += f", and rank {done} had ended before; all ranks of a script must take part until its end"
+    return Hang(rank=min(at_work), said=said, since_s=still_s)
 
 
 def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:

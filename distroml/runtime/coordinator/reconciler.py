@@ -321,9 +321,16 @@ def _mark_stepped(run: Running) -> list[Decision]:
         job_id=run.job.job_id,
         generation=run.generation.number,
         stepped_at=_last(fact.marks.stepped_at for fact in run.ranks.values()) or 0.0,
+        resume_step=_resumed_at(run) if run.job.spec.script is not None else None,
     )
     reason = f"generation {run.generation.number}: all {len(run.ranks)} ranks completed a step"
     return [Decision(action=command, reason=reason)]
+
+
+def _resumed_at(run: Running) -> int | None:
+    """From where a script went on, as its first step shows."""
+    known = [fact.marks.resume_step for fact in run.ranks.values()]
+    return min((step for step in known if step is not None), default=None)
 
 
 def _on_ended(turn: Turn, job: Job) -> list[Decision]:

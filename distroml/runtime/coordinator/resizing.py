@@ -81,6 +81,8 @@ def changes(turn: Turn) -> dict[str, Placement]:
 
 def _is_settled(turn: Turn, job: Job) -> bool:
     """Whether all its ranks train on nodes that can be spoken with, and no change is under way."""
+    if job.spec.script is not None:
+        return False  # no rank could hand its state to another: it starts again as a whole (``vacating``)
     generation = job.generation
     if generation is None or generation.running_at is None or job.outgoing is not None:
         return False

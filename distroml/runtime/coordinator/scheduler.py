@@ -228,6 +228,21 @@ def locally_ranked(members: Iterable[Member]) -> tuple[Member, ...]:
     return tuple(ranked)
 
 
+def side_by_side(placement: Placement) -> Placement:
+    """The same places with ranks that follow each other on each node, as scripts expect them. No rank has a state there."""
+    first: dict[str, int] = {}
+    for member in placement.members:
+        first.setdefault(member.node, member.rank)
+    sorted_by_node = sorted(placement.members, key=lambda one: (first[one.node], one.rank))
+    numbers = {member.rank: number for number, member in enumerate(sorted_by_node)}
+    members = (
+        Member(numbers[one.rank], one.local_rank, one.node, one.incarnation)
+        for one in sorted_by_node
+    )
+    joining = tuple(sorted(numbers[rank] for rank in placement.joining))
+    return Placement(locally_ranked(members), joining=joining)
+
+
 def describe(members: Sequence[Member]) -> str:
     """Workers per node, such as ``4 workers on a(2), b(2)``."""
     counts: dict[str, int] = {}

@@ -34,6 +34,9 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     if not any(turn.survey.to_move(member) for member in members):
         return False
     free = free_slots(turn.schedule.left.values())
+    if run.job.spec.script is not None:
+        staying = sum(not turn.survey.to_move(member) for member in members)
+        return max(free.values(), default=0) + staying >= run.job.spec.resources.fewest
     if len(members) == 1:
         return any(free.values())
     own = turn.survey.worker_protocol(members)
@@ -51,9 +54,10 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     if run.generation.vacated or not has_no_successor(turn, run):
         return []
     number = run.generation.number
-    reason = (
-        f"generation {number}: {_left(run)}; a checkpoint is saved, and the run goes on elsewhere"
-    )
+    then = "a checkpoint is saved, and the run goes on elsewhere"
+    if run.job.spec.script is not None:
+        then = "its script is asked to end, and starts again elsewhere"
+    reason = f"generation {number}: {_left(run)}; {then}"
     command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
     return [Decision(action=command, reason=reason)]
 
@@ -63,6 +67,10 @@ def end_when_vacated(
 ) -> list[Decision]:
     """The end of a generation whose ranks have ended as asked; nothing while their checkpoint is being committed."""
     outcome = outcomes[min(outcomes)]
+    if run.job.spec.script is not None:
+        reason = f"{_left(run)}; its script starts again elsewhere"
+        verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
+        return fail_generation(turn, run, verdict, [])
     problem = final_checkpoint_problem(turn, run, outcome, at)
     if problem is None:
         return []

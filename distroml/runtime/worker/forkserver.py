@@ -27,6 +27,7 @@ from os import _exit  # the user's code may replace os._exit
 from pathlib import Path
 from typing import NoReturn
 
+from distroml import levels
 from distroml.host import open_files
 from distroml.runtime.checkpoint.stores.opening import preload as preload_store
 from distroml.runtime.control import console
@@ -119,7 +120,7 @@ class Forkserver:
         self._selector.register(agent, selectors.EVENT_READ)
         self._unsent.extend(encode_frame(worker) for worker in self._workers.values())
         self._unsent.extend(ended)
-        self._send(Ready(pid=self._pid))
+        self._send(Ready(pid=self._pid, level=levels.NEWEST))
 
     def _accept(self) -> None:
         assert self._listener is not None  # only then it is selected
@@ -216,7 +217,7 @@ class Forkserver:
             why = f"log {plan.log_path}: {error.strerror}"
             self._send(SpawnFailed(run_id=run_id, worker=worker, reason=why))
             return
-        if plan.spec.checkpointing.enabled:
+        if plan.spec.saves:
             preload_store(plan.spec.checkpointing.store)
         try:
             pid = os.fork()
@@ -271,10 +272,7 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
         os.environ.update(spawn.env)
         _set_name(spawn.plan)
         faulthandler.enable(log)
-        program.run_as(spawn.plan.spec.entrypoint)
-        from distroml.runtime.worker import entry
-
-        code = entry.main(spawn.plan, heir)
+        code = _live(spawn.plan, heir)
     except SystemExit as end:  # of a process that the user's code forked
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
     except BaseException as error:
@@ -282,6 +280,17 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
     finally:
         # Not sys.exit: threads of Gloo may be blocked, and the program has been ended in order.
         _exit(code)
+
+
+def _live(plan: WorkerPlan, heir: socket.socket) -> int:
+    if plan.spec.script is not None:
+        from distroml.runtime.script import entry as script_entry
+
+        return script_entry.main(plan, heir)
+    program.run_as(plan.spec.entrypoint)
+    from distroml.runtime.worker import entry
+
+    return entry.main(plan, heir)
 
 
 def _die_with(parent: int) -> None:

@@ -21,6 +21,7 @@ def preload() -> None:
     import torch.utils.data
     import zstandard  # noqa: F401
 
+    import distroml.runtime.script.entry
     import distroml.runtime.worker.entry  # noqa: F401
 
     torch.set_num_threads(1)

@@ -1,0 +1,1 @@
+"""Scripts whose survivors stay after a failure."""

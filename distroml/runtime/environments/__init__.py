@@ -1,0 +1,1 @@
+"""The packages and secrets that a job's code runs with."""

@@ -1,0 +1,35 @@
+"""Wakes a worker's main thread when a child has ended, an order has come, or one of its descriptors can be read."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+from collections.abc import Iterable
+
+READ_BYTES = 4096
+
+
+class Alarm:
+    """To be made in the main thread."""
+
+    def __init__(self) -> None:
+        self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
+
+    def ring(self) -> None:
+        """Wake the main thread; for any thread."""
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._write, b"\0")
+
+    def wait(self, timeout_s: float, also: Iterable[int] = ()) -> None:
+        """Return when there may be news, also on descriptors in ``also``, or the time is over."""
+        awaited = select.poll()
+        for descriptor in (self._read, *also):
+            awaited.register(descriptor, select.POLLIN)
+        awaited.poll(timeout_s * 1000)
+        with contextlib.suppress(BlockingIOError):
+            while len(os.read(self._read, READ_BYTES)) == READ_BYTES:
+                pass

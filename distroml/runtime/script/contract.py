@@ -1,0 +1,96 @@
+"""What a script finds in its environment: all that ``torchrun`` sets, and what JAX, Keras and TensorFlow read. Pure.
+
+Frameworks take one variable or another as the sign that somebody has launched them, so a part of them is not enough.
+"""
+
+from __future__ import annotations
+
+import json
+import os.path
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.control.protocol import FILLED_IN
+from distroml.spec_scripts import variables_of
+
+_PYTHON: Final = re.compile(r"python(3(\.\d+)?)?\Z")
+
+
+def command(words: Sequence[str], python: str) -> list[str]:
+    """The words with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the node's own."""
+    if _PYTHON.match(words[0]):
+        return [python, *words[1:]]
+    if words[0].endswith(".py"):
+        return [python, *words]
+    return list(words)
+
+
+def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
+    """The node's own environment, in which commands of its interpreter's are found, such as ``accelerate``."""
+    ours = {FILLED_IN, *environ.get(FILLED_IN, "").split(",")}
+    kept = {name: value for name, value in environ.items() if name not in ours}
+    folder = os.path.dirname(python)
+    kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])
+    return {"PYTHONUNBUFFERED": "1", **kept}
+
+
+def of_rank(plan: WorkerPlan, join: Join, error_file: str) -> dict[str, str]:
+    """What stays the same for as long as a rank has its place."""
+    rank, size = str(join.rank), str(join.world_size)
+    several = {"OMP_NUM_THREADS": "1"} if join.world_size > 1 else {}
+    return several | {
+        "RANK": rank,
+        "LOCAL_RANK": str(join.local_rank),
+        "WORLD_SIZE": size,
+        "LOCAL_WORLD_SIZE": str(join.local_world_size),
+        "GROUP_RANK": str(join.node_rank),
+        "GROUP_WORLD_SIZE": str(join.node_count),
+        "ROLE_NAME": "default",
+        "ROLE_RANK": rank,
+        "ROLE_WORLD_SIZE": size,
+        "TORCHELASTIC_RUN_ID": plan.job_id,
+        "TORCHELASTIC_MAX_RESTARTS": str(plan.spec.max_restarts),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "TORCHELASTIC_ERROR_FILE": error_file,
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "JAX_NUM_PROCESSES": size,
+        "JAX_PROCESS_ID": rank,
+        "KERAS_DISTRIBUTION_NUM_PROCESSES": size,
+        "KERAS_DISTRIBUTION_PROCESS_ID": rank,
+        "DISTROML_JOB_ID": plan.job_id,
+    }
+
+
+def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, str]:
+    """What is new each time the ranks meet.
+
+    Args:
+        store: ``host:port`` of torch's store.
+        places: ``host:port`` that each rank has to itself, by rank.
+    """
+    host, _, port = store.rpartition(":")
+    task = {"type": "worker", "index": join.rank}
+    told = {
+        "MASTER_ADDR": host.strip("[]"),
+        "MASTER_PORT": port,
+        "TORCHELASTIC_RESTART_COUNT": str(join.generation - 1),
+        "JAX_COORDINATOR_ADDRESS": places[0],
+        "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),
+    }
+    if len(places) > 1:
+        told["TF_CONFIG"] = json.dumps({"cluster": {"worker": list(places)}, "task": task})
+    return told
+
+
+def environment(
+    plan: WorkerPlan, environ: Mapping[str, str], python: str, told: Mapping[str, str]
+) -> dict[str, str]:
+    """All of it: what the job says counts more than the node's environment, and what the ranks are told most.
+
+    How many threads a rank has is the user's to say.
+    """
+    base = inherited(environ, python) | variables_of(plan.spec.env)
+    threads = {name: base[name] for name in ("OMP_NUM_THREADS",) if name in base}
+    return {**base, **told, **threads}

@@ -1,0 +1,139 @@
+"""The life of a worker that runs a script, from its plan to its last message.
+
+The worker stays while its script comes and goes: when a rank fails, all scripts of the generation end, and the same workers start
+the next ones. To the agent it is a worker like any other.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+from distroml.reports import WorkerFailure, WorkerOutcome, kind_of
+from distroml.runtime.control.console import say
+from distroml.runtime.control.error_text import printed, summary_of, traceback_of
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.meetings import NotMet
+from distroml.runtime.control.messages import Failed, Finished, Hello, Parked, WorkerPlan
+from distroml.runtime.script.alarm import Alarm
+from distroml.runtime.script.membership import Left, Membership
+from distroml.runtime.script.orders import Orders
+from distroml.runtime.script.processes import adopt_orphans, end_all
+from distroml.runtime.script.programs import Folders
+
+FAILED_EXIT = 1
+
+
+def main(plan: WorkerPlan, heir: socket.socket) -> int:
+    """Live the worker's life; the exit code of the process.
+
+    Args:
+        heir: where the last message is left, for the case that this process ends before it has sent it.
+    """
+    worker = ScriptWorker(plan)
+    last: Finished | Failed
+    try:
+        last, code = worker.live(), 0
+    except Exception as error:
+        say(printed(error))
+        last, code = Failed(failure=_failure(error), step=worker.step), FAILED_EXIT
+        end_all()
+    worker.link.leave_behind(heir, last)
+    worker.link.send(last)
+    worker.link.flush()
+    if code == 0:
+        worker.stay()
+    return code
+
+
+class ScriptWorker:
+    """One process and the generations that it is part of."""
+
+    def __init__(self, plan: WorkerPlan) -> None:
+        self.plan = plan
+        self._alarm = Alarm()
+        self._membership: Membership | None = None
+        self._join = plan.join
+        self._left_at: float | None = None
+        self._folders = Folders(Path(plan.run_dir), plan.worker)
+        self._orders = Orders(self._alarm.ring)
+        if plan.join is not None:
+            self._orders.take(plan.join)
+        self.link = ControlLink(plan.control_path, self._orders.take, hello=self._hello)
+        self._orders.ended = self.link.meetings.end
+
+    @property
+    def step(self) -> int:
+        """Steps that its script has completed, as far as it tells."""
+        return self._membership.step if self._membership is not None else 0
+
+    def live(self) -> Finished:
+        """Until the script has done its work, or was stopped.
+
+        Raises:
+            Exception: the script cannot be started.
+        """
+        adopt_orphans()
+        self._folders.make()
+        generation = 0
+        while True:
+            self._join = join = self._orders.wait_for_join(after=generation)
+            generation = join.generation
+            self._membership = Membership(
+                join,
+                self.plan,
+                self.link,
+                self._orders,
+                self._alarm,
+                self._folders,
+                self._left_at,
+            )
+            end = self._membership.live()
+            if isinstance(end, WorkerOutcome):
+                return Finished(generation=generation, outcome=end)
+            self._membership.close()
+            self._part(generation, end)
+
+    def stay(self) -> None:
+        """Be there for the other ranks until they are done."""
+        if self._membership is not None:
+            try:
+                self._membership.stay()
+            except NotMet as error:
+                say(str(error))
+
+    def _part(self, generation: int, end: Left) -> None:
+        self._left_at = host_time()
+        say(f"parked after generation {generation}: {end.reason}")
+        self.link.send(
+            Parked(
+                generation=generation,
+                step=self.step,
+                at=self._left_at,
+                reason=end.reason,
+                has_state=False,
+                program_end=end.program_end,
+            )
+        )
+
+    def _hello(self) -> Hello:
+        join = self._join
+        return Hello(
+            run_id=self.plan.run_id,
+            worker=self.plan.worker,
+            pid=os.getpid(),
+            generation=join.generation if join else 0,
+            rank=join.rank if join else 0,
+            step=self.step,
+        )
+
+
+def _failure(error: Exception) -> WorkerFailure:
+    return WorkerFailure(
+        kind=kind_of(error),
+        error=summary_of(error),
+        traceback=traceback_of(error),
+        at=host_time(),
+    )

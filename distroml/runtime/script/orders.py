@@ -1,0 +1,99 @@
+"""What the agent last told a worker that runs a script: left by the control link's thread, found by the main thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from distroml.runtime.control.messages import Abort, Join, RendezvousKeys, Stop, ToWorker, Vacate
+
+MAX_KEYS = 4096
+"""Keys of the newest generation and of those to come."""
+
+
+class Orders:
+    """Orders are fenced by their generation: a newer one replaces an older one, and a late one changes nothing.
+
+    Args:
+        ring: wakes the main thread.
+    """
+
+    def __init__(self, ring: Callable[[], None]) -> None:
+        self._ring = ring
+        self.ended: Callable[[int, str], None] = lambda generation, reason: None
+        """Called with a generation and a reason when its ranks are to wait for each other no longer."""
+        self._changed = threading.Condition()
+        self._newest: Join | None = None
+        self._over = 0
+        self._vacated = 0
+        self._keys: dict[str, bytes] = {}
+        self._stop = False
+
+    def take(self, message: ToWorker) -> None:
+        """A message of the agent."""
+        with self._changed:
+            match message:
+                case Join(generation=generation):
+                    if self._newest is None or generation > self._newest.generation:
+                        self._newest = message
+                        self._end(generation - 1, f"generation {generation} follows")
+                case Abort(generation=generation):
+                    self._end(generation, f"the agent ended generation {generation}")
+                case Vacate(generation=generation):
+                    self._vacated = max(self._vacated, generation)
+                case RendezvousKeys(keys=keys):
+                    room = MAX_KEYS - len(self._keys)
+                    self._keys |= dict(list(keys.items())[:room])
+                case Stop():
+                    self._stop = True
+            self._changed.notify_all()
+        self._ring()
+
+    def wait_for_join(self, after: int) -> Join:
+        """The newest generation behind ``after`` that is not over, once there is one."""
+
+        def found() -> bool:
+            newest = self._newest
+            return newest is not None and newest.generation > max(after, self._over)
+
+        with self._changed:
+            self._changed.wait_for(found)
+            assert self._newest is not None
+            self._keys = {
+                key: value
+                for key, value in self._keys.items()
+                if _generation_of(key) >= self._newest.generation
+            }
+            return self._newest
+
+    def wait_for_keys(self, generation: int, wanted: list[str]) -> list[bytes]:
+        """What the ranks published under these keys; less where the generation is over."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self.is_over(generation) or all(key in self._keys for key in wanted)
+            )
+            return [self._keys[key] for key in wanted if key in self._keys]
+
+    def feed(self, key: str, value: bytes) -> None:
+        """A key that this rank itself publishes."""
+        with self._changed:
+            self._keys[key] = value
+
+    def is_over(self, generation: int) -> bool:
+        """Whether the ranks of a generation are to stop at once."""
+        return generation <= self._over
+
+    def is_to_end(self, generation: int) -> bool:
+        """Whether they are to end in good order, because the run does or because it goes on elsewhere."""
+        return self._stop or self._vacated == generation
+
+    def _end(self, generation: int, reason: str) -> None:
+        for number in range(self._over + 1, generation + 1):
+            self.ended(number, reason)
+        self._over = max(self._over, generation)
+
+
+def _generation_of(key: str) -> int:
+    """Of a key such as ``g12/v2/0/3``."""
+    number = key.partition("/")[0].removeprefix("g")
+    return int(number) if number.isdigit() else 0

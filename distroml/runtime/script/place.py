@@ -1,0 +1,65 @@
+"""Where a rank is to be met: the addresses that it offers in a generation.
+
+Rank 0's worker keeps torch's store, not its script: whichever rank ends first, the others can still use it. Every rank also has a
+port to itself, for frameworks that make their own server: the worker holds it, and lets its script listen there as well.
+"""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+from typing import Any
+
+STORE_TIMEOUT_S = 60.0
+
+
+class Place:
+    """What this rank offers.
+
+    Args:
+        host: how other nodes reach this one.
+    """
+
+    def __init__(self, host: str, *, keeps_store: bool) -> None:
+        self._host = f"[{host}]" if ":" in host else host
+        self._reserved = _reserve(host)
+        self._store: Any = None
+        self.address = f"{self._host}:{self._reserved.getsockname()[1]}"
+        """To itself."""
+        self.store = ""
+        """Of torch's store; empty where another rank's worker has it."""
+        if keeps_store:
+            self.store = f"{self._host}:{self._open_store(host)}"
+
+    def close(self) -> None:
+        """Offer nothing any more."""
+        self._reserved.close()
+        self._store = None  # torch ends its server with the object
+
+    def _open_store(self, host: str) -> int:
+        from torch.distributed import TCPStore
+
+        listener = socket.create_server((host, 0), family=_family(host), backlog=2048)
+        port: int = listener.getsockname()[1]
+        self._store = TCPStore(
+            host,
+            port,
+            None,
+            True,
+            timedelta(seconds=STORE_TIMEOUT_S),
+            wait_for_workers=False,
+            master_listen_fd=listener.detach(),
+        )
+        return port
+
+
+def _reserve(host: str) -> socket.socket:
+    """A port that nobody else gets, and at which a server of the same user can listen all the same."""
+    reserved = socket.socket(_family(host), socket.SOCK_STREAM)
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    reserved.bind((host, 0))
+    return reserved
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][0]

@@ -1,0 +1,87 @@
+"""What a job specification may say of a script: its command line, and which other fields mean something beside it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import InvalidSpec
+
+if TYPE_CHECKING:
+    from distroml.spec import JobSpec
+
+_OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
+_FOR_SCRIPTS: Final = frozenset({"script", "on_restart", "standby", "keep", "environment"})
+_FOR_ALL: Final = frozenset(
+    {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority"}
+)
+_RESOURCES: Final = frozenset({"resources.workers", "resources.min_workers"})
+
+
+def command_of(text: str, field: str = "script") -> list[str]:
+    """The words of a command line, as a shell would part them.
+
+    Raises:
+        InvalidSpec: a quote is not closed, or it needs a shell.
+    """
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise InvalidSpec(f"{field} cannot be read: {error}.", field=field) from None
+    if operator := next((word for word in words if word in _OPERATORS), None):
+        raise InvalidSpec(
+            f"{field} is one command that no shell reads, so {operator!r} would be an argument of it. Have a shell read "
+            f"it: bash -c {shlex.quote(text)}",
+            field=field,
+        )
+    return words
+
+
+def check_script(spec: JobSpec) -> None:
+    """Check the fields that are about scripts, and for a script that no field is set that it would not heed.
+
+    Raises:
+        InvalidSpec: names the first field that is wrong.
+    """
+    default = type(spec)()
+    if spec.script is None:
+        for name in sorted(_FOR_SCRIPTS):
+            if getattr(spec, name) != getattr(default, name):
+                raise InvalidSpec(f"{name} is for jobs that have a script.", field=name)
+        return
+    if not command_of(spec.script):
+        raise InvalidSpec(
+            "script is empty; it is a command such as 'python train.py --lr 0.1'.", field="script"
+        )
+    command_of(spec.on_restart, "on_restart")
+    for path in _changed(spec, default, ""):
+        if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _RESOURCES:
+            raise InvalidSpec(_unheeded(path), field=path)
+
+
+def _unheeded(path: str) -> str:
+    if path == "resources.spares":
+        return "resources.spares is not for scripts, whose workers keep a process ready each; see standby."
+    if path == "entrypoint":
+        return "A job has either an entrypoint or a script."
+    return f"{path} says nothing to a script, which decides on that itself; leave it out."
+
+
+def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:
+    """Dotted paths of the fields that are not as by default."""
+    for field in msgspec.structs.fields(type(value)):
+        given, usual = getattr(value, field.name), getattr(default, field.name)
+        path = f"{parent}{field.name}"
+        if isinstance(given, Struct) and isinstance(usual, Struct):
+            yield from _changed(given, usual, f"{path}.")
+        elif given != usual:
+            yield path
+
+
+def variables_of(given: dict[str, Any]) -> dict[str, str]:
+    """Environment variables as text: a file may have numbers for them."""
+    return {name: str(value) for name, value in given.items()}
