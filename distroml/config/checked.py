@@ -58,6 +58,7 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
     allowed_hosts: tuple[str, ...]
     data_dir: Path
     store_dir: Path
+    secrets_dir: Path
     slots: int
     security: LinkSecurity
     stores: StoreSettings
@@ -147,6 +148,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         allowed_hosts=_host_names(settings.allowed_hosts),
         data_dir=data_dir,
         store_dir=_directory(settings.store_dir or data_dir / "store", "store_dir"),
+        secrets_dir=_secrets_dir(settings.secrets_dir, data_dir),
         slots=settings.slots if settings.slots >= 0 else capacity().slots,
         security=security,
         stores=_stores(settings),
@@ -257,6 +259,18 @@ def _stores(settings: NodeSettings) -> StoreSettings:
         s3_profile=settings.s3_profile,
         s3_credentials_file=str(file.absolute()) if file else "",
     )
+
+
+def _secrets_dir(given: str, data_dir: Path) -> Path:
+    path = _path(given)
+    if path is None:
+        return data_dir / "secrets"
+    if not os.path.isdir(path):
+        raise ConfigError(
+            f"secrets_dir '{given}' is not a directory; it has one file for each secret, named as the secret is.",
+            field="secrets_dir",
+        )
+    return path.absolute()  # links stay: secrets are rotated by changing one
 
 
 def _path(value: str) -> Path | None:

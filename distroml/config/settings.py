@@ -102,6 +102,13 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "variables, files, container or instance)"
         ),
     ] = ""
+    secrets_dir: Annotated[
+        str,
+        Meta(
+            description="directory with one file for each secret that jobs may name, such as /run/secrets (default: secrets in "
+            "--data-dir); a variable DISTROML_SECRET_NAME is a secret too"
+        ),
+    ] = ""
     slots: Annotated[
         int, Meta(ge=0, le=1024, description="workers that may run here; 0: vote and serve only")
     ] = -1

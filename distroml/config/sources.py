@@ -16,6 +16,7 @@ import msgspec
 from distroml.config.settings import ENV_PREFIX, OTHER_VARIABLES, NodeSettings, build_parser
 from distroml.errors import ConfigError
 from distroml.misspelt import field_types, meant, unknown_field
+from distroml.runtime.environments.secrets import without_secrets
 from distroml.text import documents
 from distroml.text.decoding import Unreadable, decode
 from distroml.text.lookalikes import lookalike
@@ -25,6 +26,7 @@ _PATHS = frozenset(
     (
         "data_dir",
         "store_dir",
+        "secrets_dir",
         "s3_credentials_file",
         "cluster_key_file",
         "tls_cert",
@@ -68,7 +70,7 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
     """A warning for each ``DISTROML_*`` variable that has no effect, with the setting that was probably meant."""
     known = {ENV_PREFIX + name.upper() for name in NodeSettings.__struct_fields__}
     warnings = []
-    for key in sorted(environ):
+    for key in sorted(without_secrets(environ)):
         name = _plain_name(key)
         if name != key and name in environ and name in known:
             warnings.append(f"variable {key} has no effect, because {name} is set too")

@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
+from distroml.runtime.control.masking import Mask
+
 MAX_READ_BYTES = 256 * 1024
 """Most that one poll takes, so that a chatty worker cannot hold up the event loop."""
 MAX_BEHIND_BYTES = 8 * 1024 * 1024
@@ -80,6 +82,10 @@ class LogTail:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.path = path
+        self.mask = Mask()
+        """The secrets that no line is to show."""
+        self._held = ""
+        """The end of what was read, while it may be the beginning of a secret."""
         self._offset = 0
         if from_end:
             with contextlib.suppress(OSError):
@@ -110,7 +116,9 @@ class LogTail:
             texts += self._end_line() if self._line.begun else []
             texts.append(f"[{skipped} bytes of output skipped: more was written than is kept]")
             self._decoder.reset()
-        first, *others = self._decoder.decode(read, final).split("\n")
+            if self.mask:  # the gap may have cut a secret in two
+                self._held, read = "", read.partition(b"\n")[2]
+        first, *others = self._masked(read, final).split("\n")
         self._line.add(first)
         for other in others:
             texts += self._end_line()
@@ -118,6 +126,11 @@ class LogTail:
         texts += self._end_line() if final and self._line.begun else self._moving_bar()
         self._last.extend(texts)
         return texts
+
+    def _masked(self, read: bytes, final: bool) -> str:
+        text = self._held + self._decoder.decode(read, final)
+        shown, self._held = (self.mask.text(text), "") if final else self.mask.split(text)
+        return shown
 
     def _end_line(self) -> list[str]:
         """The line that was written, unless it is a bar whose last state is known."""

@@ -42,6 +42,7 @@ from distroml.runtime.control.messages import (
 )
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.coordinator.evidence import signal_name
+from distroml.runtime.environments.secrets import without_secrets
 from distroml.spec import JobSpec
 from distroml.spec_scripts import variables_of
 
@@ -72,8 +73,11 @@ _DEFAULTS = {
 
 
 def environment(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Of workers: what the node was started with, and what is missing there or would make results differ."""
-    made = {**_DEFAULTS, **inherited}
+    """Of workers: what the node was started with, and what is missing there or would make results differ.
+
+    The node's secrets are left out: each worker gets those of its job.
+    """
+    made = {**_DEFAULTS, **without_secrets(inherited)}
     if made["PYTHONHASHSEED"] in ("", "random"):  # as many images of containers have it
         made["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
     made[FILLED_IN] = ",".join(name for name in _DEFAULTS if made[name] != inherited.get(name))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import traceback
 
+from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.control.user_code import library_folders
 
 MAX_TRACEBACK_BYTES = 8 * 1024
@@ -42,8 +43,11 @@ def traceback_of(error: BaseException) -> str:
 
 
 def clip(text: str, limit_bytes: int, keep_end: bool = False) -> str:
-    """The beginning, or the end, of ``text`` in at most ``limit_bytes`` of UTF-8; what that lacks becomes ``?``."""
-    data = text.encode(errors="replace")
+    """The beginning, or the end, of ``text`` in at most ``limit_bytes`` of UTF-8; what that lacks becomes ``?``.
+
+    Secrets are masked first.
+    """
+    data = OWN_SECRETS.text(text).encode(errors="replace")
     if len(data) > limit_bytes:
         data = data[-limit_bytes:] if keep_end else data[:limit_bytes]
     return data.decode(errors="ignore")

@@ -1,0 +1,94 @@
+"""The secrets that a node was given, and those of them that a job gets.
+
+A job has their names only. The agent looks up the values when it starts a worker, so they never leave their node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.text.decoding import Unreadable, decode
+
+PREFIX = "DISTROML_SECRET_"
+MAX_SECRET_BYTES = 64 * 1024
+"""Linux starts no process with a variable of more than twice this."""
+
+
+def look_up(
+    directory: Path, names: Iterable[str] | None = None, environ: Mapping[str, str] = os.environ
+) -> dict[str, str]:
+    """Those of ``names`` that this node has, or all that it has. A variable counts more than a file."""
+    variables = {name: value for key, value in environ.items() if (name := _secret_in(key))}
+    if names is None:
+        names = [*variables, *(path.name for path in directory.glob("*"))]
+    found = {}
+    for name in names:
+        with contextlib.suppress(OSError, Unreadable):  # the worker tells why
+            found[name] = _checked(variables.get(name) or _read(_file_of(directory, name)))
+    return found
+
+
+def without_secrets(environ: Mapping[str, str]) -> dict[str, str]:
+    """A node's variables that every job may see."""
+    return {key: value for key, value in environ.items() if not _secret_in(key)}
+
+
+def secrets_of(plan: WorkerPlan) -> dict[str, str]:
+    """The secrets that the job names, as variables of its code.
+
+    Raises:
+        InvalidSpec: this node lacks one; names both.
+    """
+    for name in plan.spec.secrets:
+        if name not in plan.secrets:
+            raise InvalidSpec(f"secrets: {_why_missing(plan, name)}.", field="secrets")
+    return plan.secrets
+
+
+def _why_missing(plan: WorkerPlan, name: str) -> str:
+    file = _file_of(Path(plan.secrets_dir), name)
+    try:
+        if os.path.lexists(file):
+            _checked(_read(file))
+    except (OSError, Unreadable) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        return f"node '{plan.node}' cannot use its secret {name}: {why}. Correct the file {file}"
+    return f"node '{plan.node}' has no secret {name}. Start the node with {PREFIX}{name}, or put it into the file {file}"
+
+
+def _secret_in(variable: str) -> str:
+    """Name of the secret that a variable holds; an env file's first variable may begin with a byte-order mark."""
+    name = variable.strip("\ufeff \t")
+    return name.removeprefix(PREFIX) if name.startswith(PREFIX) else ""
+
+
+def _file_of(directory: Path, name: str) -> Path:
+    """``HF_TOKEN`` may be in ``hf_token`` or ``hf-token``, as secrets are named for Docker and Kubernetes."""
+    files = [directory / one for one in (name, name.lower(), name.lower().replace("_", "-"))]
+    return next(filter(os.path.lexists, files), files[0])
+
+
+def _read(file: Path) -> str:
+    if not file.is_file():  # opening a pipe would stop the agent
+        raise Unreadable("it is not a file")
+    if file.stat().st_size > MAX_SECRET_BYTES:
+        raise Unreadable(f"it has more than {MAX_SECRET_BYTES} bytes")
+    try:
+        return decode(file.read_bytes())
+    except Unreadable:
+        raise Unreadable("it is not text") from None  # the cause would quote a part of it
+
+
+def _checked(text: str) -> str:
+    """A value without the line end that editors and ``echo`` add; one of several lines, such as a key, keeps it."""
+    line = text.rstrip("\r\n")
+    if not line:
+        raise Unreadable("it is empty")
+    if "\0" in text or text.encode(errors="replace").decode() != text:
+        raise Unreadable("it is not text")
+    return text if "\n" in line else line
