@@ -8,6 +8,8 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── BodyTooLarge      413
     │   └── UnsupportedMedia  415
     ├── InvalidSpec           422  a field has a wrong type, name or range
+    │   ├── InvalidTree       422  a list of files has a path, a link or a size that cannot be taken
+    │   ├── CodeMissing       422  the cluster does not have the code that a job names: send it
     │   └── NotBuilt          422  understood, but this version cannot do it
     ├── KeyReused             422  an Idempotency-Key came back with another body
     ├── Unauthorized          401
@@ -20,6 +22,8 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   └── OutcomeUnknown    504  the write may or may not happen: retry with the same key
     ├── StoreError            500  the checkpoint store failed
     │   ├── CorruptCheckpoint 500  bytes do not match their recorded hash
+    │   ├── FilesLost         500  no good copy is left of code, or of what a script wrote
+    │   ├── FilesAway         503  one may be on nodes that cannot be reached now
     │   └── CheckpointAway    503  its files may be on nodes that cannot be reached now
     └── (DistroMLError)       500  a defect of ours
 """
@@ -77,6 +81,18 @@ class InvalidSpec(DistroMLError):
     """A job specification is well-formed but wrong; ``field`` names the place."""
 
     slug, title, status, exit_code = "invalid-spec", "Invalid job specification", 422, 2
+
+
+class InvalidTree(InvalidSpec):
+    """A list of files has a path, a link or a size that cannot be taken; ``field`` names the entry."""
+
+    slug, title = "invalid-tree", "Invalid list of files"
+
+
+class CodeMissing(InvalidSpec):
+    """The cluster does not have all of the code that is named; send it again."""
+
+    slug, title = "code-missing", "Code not uploaded"
 
 
 class NotBuilt(InvalidSpec):
@@ -155,6 +171,18 @@ class CheckpointAway(StoreError):
     """Nobody who answers has a good copy of a file, and somebody who does not may have one."""
 
     slug, title, status = "checkpoint-away", "Checkpoint not reachable", 503
+
+
+class FilesLost(StoreError):
+    """No good copy is left of a job's code, or of a file that its script wrote."""
+
+    slug, title = "files-lost", "Files lost"
+
+
+class FilesAway(StoreError):
+    """Nobody who answers has a job's code or one of its files, and somebody who does not may have it."""
+
+    slug, title, status = "files-away", "Files not reachable", 503
 
 
 def all_kinds(kind: type[DistroMLError] = DistroMLError) -> Iterator[type[DistroMLError]]:

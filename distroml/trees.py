@@ -5,13 +5,30 @@ The contents of a file are a **blob**, named by their BLAKE3. An encoded tree is
 
 from __future__ import annotations
 
+import posixpath
+import re
 from collections.abc import Iterable
 
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from distroml.errors import UNDECODABLE, InvalidTree
+
 FORMAT = 1
+MAX_ENTRIES = 100_000
+MAX_TREE_BYTES = 32 * 1024**2
+"""Of an encoded tree."""
+MAX_CODE_BYTES = 512 * 1024**2
+"""Of all files of shipped code together."""
+MAX_PATH_BYTES = 3072
+"""Linux takes 4096, of which the directory that a tree is unpacked in needs some."""
+MAX_PART_BYTES = 255
+NAME_PATTERN = r"^[0-9a-f]{64}\Z"
+
+_NAME = re.compile(NAME_PATTERN)
+_NO_PARTS = frozenset({"", ".", ".."})
+_SHOWN_CHARACTERS = 200
 
 
 class Entry(Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
@@ -39,6 +56,11 @@ class Tree(Struct, frozen=True, gc=False, kw_only=True):
     def size_bytes(self) -> int:
         return sum(entry.size_bytes for entry in self.entries)
 
+    @property
+    def blobs(self) -> dict[str, int]:
+        """Sizes of its blobs by their names; files with equal contents have one."""
+        return {entry.blob: entry.size_bytes for entry in self.entries if entry.blob}
+
 
 _decoder = msgspec.json.Decoder(Tree)
 
@@ -53,9 +75,116 @@ def encode(tree: Tree) -> bytes:
 
 
 def decode(data: bytes) -> Tree:
-    return _decoder.decode(data)
+    """The tree in these bytes, checked as by ``check``."""
+    try:
+        tree = _decoder.decode(data)
+    except UNDECODABLE as error:
+        raise InvalidTree(f"This is not a list of files: {error}.") from None
+    return check(tree)
 
 
 def name_of(data: bytes) -> str:
     """The name of a blob with these contents."""
     return blake3(data).hexdigest()
+
+
+def is_name(text: str) -> bool:
+    return _NAME.match(text) is not None
+
+
+def blob_header(name: str, size_bytes: int) -> bytes:
+    """What comes before the contents of each blob in an upload."""
+    return f"{name} {size_bytes}\n".encode()
+
+
+def check(tree: Tree) -> Tree:
+    """``tree``, if it can be unpacked in an empty directory without writing anything outside of it.
+
+    Raises:
+        InvalidTree: names the first entry that is wrong.
+    """
+    if tree.format != FORMAT:
+        raise InvalidTree(
+            f"The list of files has format {tree.format}, and this version reads {FORMAT}; upgrade DistroML.",
+            field="format",
+        )
+    if len(tree.entries) > MAX_ENTRIES:
+        raise InvalidTree(
+            f"There are {len(tree.entries):,} files, and the limit is {MAX_ENTRIES:,}; leave some out.",
+            field="entries",
+        )
+    sizes, previous = tree.blobs, ""
+    leaves = {entry.path for entry in tree.entries if entry.blob or entry.link}
+    for number, entry in enumerate(tree.entries):
+        if problem := (
+            path_problem(entry.path)
+            or _contents_problem(entry, sizes)
+            or _place_problem(entry.path, previous, leaves)
+        ):
+            raise _refused(number, entry, problem)
+        previous = entry.path
+    return tree
+
+
+def check_code(tree: Tree) -> Tree:
+    """``tree``, if it is also within the limit for code, and the same on every node.
+
+    Raises:
+        InvalidTree: it is too large, or a link leads out of it.
+    """
+    if tree.size_bytes > MAX_CODE_BYTES:
+        raise InvalidTree(
+            f"The code has {tree.size_bytes:,} bytes, and the limit is {MAX_CODE_BYTES // 1024**2} MiB; name data and "
+            "results in .distromlignore.",
+            field="entries",
+        )
+    for number, entry in enumerate(tree.entries):
+        if entry.link and leads_outside(entry):
+            raise _refused(number, entry, "is a link out of the code; send what it points to")
+    return tree
+
+
+def leads_outside(link: Entry) -> bool:
+    """Whether a link, by its text, points to something that is not in its tree's directory."""
+    target = posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.link))
+    return target.partition("/")[0] in ("", "..")
+
+
+def path_problem(path: str) -> str:
+    """Why no entry can have this path, as the rest of a sentence that begins with it; "" if one can."""
+    try:
+        encoded = path.encode()
+    except UnicodeEncodeError:
+        return "has a name that is not UTF-8; rename it"
+    if "\0" in path or not _NO_PARTS.isdisjoint(path.split("/")):
+        return "is not a plain relative path such as 'src/train.py'"
+    if len(encoded) > MAX_PATH_BYTES or max(map(len, encoded.split(b"/"))) > MAX_PART_BYTES:
+        return f"is longer than {MAX_PATH_BYTES} bytes, or a part of it than {MAX_PART_BYTES}; shorten it"
+    return ""
+
+
+def _contents_problem(entry: Entry, sizes: dict[str, int]) -> str:
+    if entry.blob and entry.link:
+        return "is both a file and a link"
+    if entry.blob and not is_name(entry.blob):
+        return "needs the BLAKE3 of its contents as blob, in 64 lower-case hexadecimal digits"
+    if not 0 <= entry.size_bytes < 2**62 or entry.size_bytes != sizes.get(entry.blob, 0):
+        return "has a size that its contents cannot have"
+    if "\0" in entry.link or len(entry.link) > MAX_PATH_BYTES:
+        return "is a link to something that is no path"
+    if not -(2**63) <= entry.modified_ns < 2**63:
+        return "has a time that no file can have"
+    return ""
+
+
+def _place_problem(path: str, previous: str, leaves: set[str]) -> str:
+    if path <= previous:
+        return "is listed twice" if path == previous else "is out of order; sort entries by path"
+    while path := path.rpartition("/")[0]:
+        if path in leaves:
+            return f"is below {path[:_SHOWN_CHARACTERS]!r}, which is not a directory"
+    return ""
+
+
+def _refused(number: int, entry: Entry, problem: str) -> InvalidTree:
+    return InvalidTree(f"{entry.path[:_SHOWN_CHARACTERS]!r} {problem}.", field=f"entries[{number}]")

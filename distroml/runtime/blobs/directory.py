@@ -1,0 +1,273 @@
+"""The blobs on one node: a directory of files that are named by their BLAKE3. Blocking; for several processes at once.
+
+A blob gets its name only when its contents are durable. Whoever reads it verifies it, and removes it if it is damaged, so
+that it is fetched again. Whoever is going to rely on a blob *claims* it, which renews its modification time: the
+collector removes only what was not claimed since it looked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import logging
+import os
+import secrets
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from blake3 import blake3
+
+from distroml import trees
+from distroml.errors import InvalidTree, StoreError
+from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX
+from distroml.runtime.checkpoint.stores.publishing import sync_directory
+
+CHUNK_BYTES = 1024 * 1024
+MAX_OPEN_FILES = 32
+"""Small blobs that are written before the first of them is waited for."""
+
+_log = logging.getLogger(__name__)
+
+
+class MissingBlob(StoreError):
+    """A blob is not on this node, or was damaged and is not any more; another node may have it."""
+
+
+class NewBlob:
+    """A blob that is being written; gone when it is closed, unless it was published."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = _temporary_in(directory)
+        self.size_bytes = 0
+        self._digest = blake3()
+        self._file = self.path.open("xb")
+
+    @property
+    def name(self) -> str:
+        return self._digest.hexdigest()
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+        self._file.flush()
+        # The disk begins at once, and ``sync`` has little left to wait for.
+        with contextlib.suppress(AttributeError, OSError):
+            os.posix_fadvise(self._file.fileno(), self.size_bytes, 0, os.POSIX_FADV_DONTNEED)
+        self._digest.update(data)
+        self.size_bytes += len(data)
+
+    def sync(self) -> None:
+        os.fsync(self._file.fileno())
+
+    def close(self) -> None:
+        self.path.unlink(missing_ok=True)
+        self._file.close()
+
+
+class BlobDirectory:
+    """Methods raise ``OSError`` where the disk fails, and those that read ``MissingBlob``."""
+
+    def __init__(self, root: str | Path) -> None:
+        self.root = Path(root)
+
+    def path(self, name: str) -> Path:
+        return Path(self._place(name))
+
+    def has(self, name: str) -> bool:
+        return self.size(name) is not None
+
+    def size(self, name: str) -> int | None:
+        """None where it is not here."""
+        try:
+            return os.stat(self._place(name)).st_size  # noqa: PTH116
+        except FileNotFoundError:
+            return None
+
+    def missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Those of these blobs that are not here with their size. No contents are read."""
+        return {name: size for name, size in sizes.items() if self.size(name) != size}
+
+    def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """As ``missing``; the others are safe from the collector for a while."""
+        with self._locked(fcntl.LOCK_SH):
+            missing, now_ns = self.missing(sizes), time.time_ns()
+            for name in sizes.keys() - missing.keys():
+                try:
+                    os.utime(self._place(name), ns=(now_ns, now_ns))
+                except FileNotFoundError:  # a reader has just found it damaged
+                    missing[name] = sizes[name]
+        return missing
+
+    # --- writing ---
+
+    def put_bytes(self, data: bytes) -> str:
+        """Keep these contents; their name."""
+        return self.put_many([data])[0]
+
+    def put_many(self, contents: Sequence[bytes]) -> list[str]:
+        """As ``put_bytes`` of each, with fewer waits for the disk."""
+        names = []
+        for begin in range(0, len(contents), MAX_OPEN_FILES):
+            with ExitStack() as stack:
+                written = []
+                for data in contents[begin : begin + MAX_OPEN_FILES]:
+                    written.append(stack.enter_context(contextlib.closing(self.new())))
+                    written[-1].write(data)
+                self.publish(*written)
+                names += [blob.name for blob in written]
+        return names
+
+    def put_file(self, path: str | Path) -> tuple[str, int]:
+        """Keep a copy of a file; name and size of what was read, also if the file changes meanwhile."""
+        with Path(path).open("rb") as file, contextlib.closing(self.new()) as blob:
+            while chunk := file.read(CHUNK_BYTES):
+                blob.write(chunk)
+            self.publish(blob)
+            return blob.name, blob.size_bytes
+
+    def put_tree(self, tree: trees.Tree) -> str:
+        """Keep a tree; its name.
+
+        Raises:
+            InvalidTree: no node would read it.
+        """
+        data = trees.encode(trees.check(tree))
+        if len(data) > trees.MAX_TREE_BYTES:
+            raise InvalidTree(
+                f"The list of files has more than {trees.MAX_TREE_BYTES:,} bytes; leave some out."
+            )
+        name = trees.name_of(data)
+        if self.claim({name: len(data)}) or not self.verify(name):
+            self.put_bytes(data)
+        return name
+
+    def new(self) -> NewBlob:
+        self._make_root()
+        return NewBlob(self.root)
+
+    def publish(self, *blobs: NewBlob) -> None:
+        """Give blobs their names. They replace what has these, which may be damaged."""
+        for blob in blobs:
+            blob.sync()
+        with self._locked(fcntl.LOCK_SH):
+            for blob in blobs:
+                blob.path.replace(self._place(blob.name))
+
+    def sync(self) -> None:
+        """Return when the names of all blobs are as durable as their contents."""
+        sync_directory(self.root)
+
+    # --- reading ---
+
+    def chunks(self, name: str) -> Iterator[bytes]:
+        """The contents of a blob. The last chunk comes only if all of them were right."""
+        try:
+            file = self.path(name).open("rb")
+        except FileNotFoundError:
+            raise MissingBlob(f"Blob {name} is not in {self.root}.") from None
+        with file:
+            chunk = file.read(CHUNK_BYTES)
+            digest = blake3(chunk)
+            while following := file.read(CHUNK_BYTES):
+                yield chunk
+                digest.update(chunk := following)
+            if digest.hexdigest() != name:
+                self._drop(name, os.fstat(file.fileno()))
+                raise MissingBlob(f"Blob {name} in {self.root} was damaged.")
+        yield chunk
+
+    def verify(self, name: str) -> bool:
+        """Whether it is here with the right contents; all of them are read."""
+        try:
+            for _ in self.chunks(name):
+                pass
+        except MissingBlob:
+            return False
+        return True
+
+    def read_tree(self, name: str) -> trees.Tree:
+        """Raises ``InvalidTree`` for a blob that is something else."""
+        if (self.size(name) or 0) > trees.MAX_TREE_BYTES and self.verify(name):
+            raise InvalidTree(f"Blob {name} is too large to be a list of files.")
+        return trees.decode(b"".join(self.chunks(name)))
+
+    def read_part(self, name: str, offset: int, length: int) -> bytes | None:
+        """For a reader that verifies the whole; None where the blob is not here."""
+        try:
+            with self.path(name).open("rb") as file:
+                file.seek(offset)
+                return file.read(length)
+        except FileNotFoundError:
+            return None
+
+    def copy_to(self, name: str, path: str | Path) -> None:
+        """Make ``path`` a new file with a blob's contents, at once and verified, or leave it as it is."""
+        temporary = _temporary_in(Path(path).parent)
+        try:
+            with temporary.open("xb") as file:
+                file.writelines(self.chunks(name))
+            temporary.replace(path)
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+
+    # --- removing ---
+
+    def listing(self) -> dict[str, int]:
+        """When each blob or unfinished file was last written or claimed, in nanoseconds, by name."""
+        found = {}
+        with contextlib.suppress(FileNotFoundError), os.scandir(self.root) as entries:
+            for entry in entries:
+                if trees.is_name(entry.name) or entry.name.startswith(TEMPORARY_PREFIX):
+                    with contextlib.suppress(FileNotFoundError):
+                        found[entry.name] = entry.stat().st_mtime_ns
+        return found
+
+    def remove_unclaimed(self, listed: Iterable[tuple[str, int]]) -> int:
+        """Remove those items of a ``listing`` that nobody has claimed since or is claiming; how many."""
+        removed = 0
+        for name, claimed_ns in listed:
+            # It does not wait for the lock: a worker that holds it may be stopped.
+            with (
+                contextlib.suppress(FileNotFoundError, BlockingIOError),
+                self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB),
+            ):
+                if (self.root / name).stat().st_mtime_ns == claimed_ns:
+                    (self.root / name).unlink()
+                    removed += 1
+        return removed
+
+    def _drop(self, name: str, damaged: os.stat_result) -> None:
+        _log.error("blobs: %s is damaged and is dropped", self.path(name))
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(self.path(name).stat(), damaged):  # else it was replaced already
+                self.path(name).unlink()
+
+    def _place(self, name: str) -> str:
+        """As text, since making a ``Path`` takes longer than looking at the file."""
+        if not trees.is_name(name):
+            raise InvalidTree(f"{name[:100]!r} is not the name of a blob.")
+        return f"{self.root}/{name}"
+
+    def _make_root(self) -> None:
+        if not self.root.is_dir():
+            self.root.mkdir(parents=True, exist_ok=True)
+            sync_directory(self.root.parent)
+
+    @contextmanager
+    def _locked(self, how: int) -> Iterator[None]:
+        self._make_root()
+        descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, how)
+            yield
+        finally:
+            fcntl.flock(
+                descriptor, fcntl.LOCK_UN
+            )  # a child that was forked meanwhile would hold it on
+            os.close(descriptor)
+
+
+def _temporary_in(directory: Path) -> Path:
+    return directory / f"{TEMPORARY_PREFIX}{secrets.token_hex(12)}"
