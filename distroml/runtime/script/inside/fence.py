@@ -1,0 +1,193 @@
+"""Stops a standby process before the first thing that others could see, or that may be different when its turn comes.
+
+It may import, compute, and read its own code. It waits at the gate before it writes, reads anything else, asks where the other
+ranks are, uses the network or a GPU, starts a process, or trains. What libraries do outside of the run's folder while they are
+imported is their own matter: they probe and fill caches, and a process that waited there would save nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import signal
+import stat
+import sys
+
+from . import callers
+from .imports import wrap
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from .gate import Gate
+    from .imports import Imports
+
+BUDGET_S = 30
+"""Processor time that it may use beside imports."""
+_SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
+_SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
+_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+# Audit events: https://docs.python.org/3/library/audit_events.html
+_CHANGES = {"os.chmod", "os.chown", "os.mkdir", "os.remove", "os.rmdir", "os.truncate", "os.utime"}
+_MOVES = {"os.link", "os.rename", "os.symlink"}
+_LISTINGS = {"os.listdir", "os.scandir"}
+_FORKS = {"os.exec", "os.fork", "os.forkpty"}
+_CONTACTS = {
+    *("os.kill", "os.killpg", "os.posix_spawn", "os.system", "subprocess.Popen"),
+    *("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto"),
+    *("fcntl.flock", "fcntl.lockf", "sqlite3.connect"),
+}
+_EVENTS = {"open", *_CHANGES, *_MOVES, *_LISTINGS, *_FORKS, *_CONTACTS}
+_UNSEEN = {
+    "cv2": ("imwrite",),
+    "h5py._hl.files": ("make_fid",),
+    "jax._src.distributed": ("initialize",),
+    "jax._src.xla_bridge": ("backends",),
+    "multiprocessing.process": ("BaseProcess.start",),
+    "multiprocessing.shared_memory": ("SharedMemory.__init__",),
+    "pyarrow.fs": ("_resolve_filesystem_and_path",),
+    "safetensors.numpy": ("load_file", "save_file"),
+    "safetensors.torch": ("load_file", "save_file"),
+    "tensorflow.python.eager.context": ("Context.ensure_initialized",),
+    "torch.autograd": ("_engine_run_backward",),
+    "torch.cuda": ("_lazy_init", "set_device"),
+    "torch.distributed.distributed_c10d": ("init_process_group",),
+    "torch.jit._script": ("RecursiveScriptModule.save",),
+    "torch.serialization": ("save",),
+}
+"""Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
+
+_stat = os.stat
+
+
+class Fence:
+    """All around a standby process, until its gate opens."""
+
+    def __init__(self, gate: Gate, imports: Imports) -> None:
+        self._gate, self._imports = gate, imports
+        self._folder = os.getcwd() + os.sep
+        self._code = {os.path.join(self._folder, path) for path in gate.orders["code"]}
+        self._late = frozenset(gate.orders["late"])
+        self._used_s = 0
+
+    def put_up(self) -> None:
+        for name in ("stat", "lstat", "access", "readlink"):
+            self._watch_lookups(name)
+        for name in ("__getitem__", "__setitem__", "__delitem__", "__iter__"):
+            self._replace(type(os.environ), name, self._before_variable)
+        for module, names in _UNSEEN.items():
+            self._imports.after(module, functools.partial(self._watch_calls, names))
+        signal.signal(signal.SIGURG, lambda *_: self._gate.wait("is ready", run_ahead=False))
+        signal.signal(signal.SIGVTALRM, self._on_second_used)
+        signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
+        self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
+        sys.addaudithook(self._on_event)
+
+    # --- files, processes, the network -------------------------------------------------------------------------
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or not self._gate.holds:
+            return
+        if event in _FORKS or event in _CONTACTS:
+            if event in _FORKS or not (callers.is_importing() or callers.is_within("platform")):
+                self._gate.wait(f"calls {event}")
+            return
+        for path in _paths(arguments[: 2 if event in _MOVES else 1]):
+            if event in _LISTINGS:
+                self._before_listing(path)
+            elif event == "open" and not arguments[2] & _WRITING:
+                self._before_reading(path)
+            elif event == "os.mkdir" and _is_directory(path):
+                self._gate.saw(path)
+            else:
+                self._before_writing(path)
+
+    def _before_listing(self, path: str) -> None:
+        if not (callers.is_library(path + os.sep) or self._is_lookup_of_code()):
+            self._gate.wait(f"lists {self._shown(path)}")
+
+    def _before_reading(self, path: str) -> None:
+        if callers.is_library(path):
+            return
+        # Python looks whether the script itself is a zip file, and opens it, before any function runs.
+        is_code = path in self._code or path.endswith(".py") or not any(callers.files())
+        settled = path.startswith(_SETTLED) and not path.startswith(self._folder)
+        if is_code or settled or _is_directory(path):
+            self._gate.saw(path)
+        elif not self._is_lookup_of_code():
+            self._gate.wait(f"reads {self._shown(path)}")
+        elif path.startswith(self._folder):
+            self._gate.saw(path)
+
+    def _before_writing(self, path: str) -> None:
+        private = callers.is_importing() or callers.is_within("tempfile")
+        if path.startswith(self._folder) or not private:
+            self._gate.wait(f"writes {self._shown(path)}")
+
+    def _is_lookup_of_code(self) -> bool:
+        return callers.is_importing() or callers.is_within(
+            "gettext", "importlib", "inspect", "linecache", "pkgutil", "platform"
+        )
+
+    def _shown(self, path: str) -> str:
+        return path.replace(self._folder, "", 1)
+
+    def _watch_lookups(self, name: str) -> None:
+        look = getattr(os, name)
+        # Like the built-in function, and unlike one of Python, a partial becomes no method in a class.
+        watched = functools.update_wrapper(functools.partial(self._before_lookup, look), look)
+        for able in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+            if look in able:
+                able.add(watched)
+        setattr(os, name, watched)
+        self._gate.on_open.append(lambda: setattr(os, name, look))
+
+    def _before_lookup(self, look: Callable[..., Any], path: Any, *more: Any, **named: Any) -> Any:
+        if self._gate.holds:
+            for found in _paths([path]):
+                self._before_reading(found)
+        return look(path, *more, **named)
+
+    # --- variables, libraries, time ----------------------------------------------------------------------------
+
+    def _replace(self, owner: Any, name: str, around: Callable[..., Any]) -> None:
+        self._gate.on_open.append(functools.partial(setattr, owner, name, getattr(owner, name)))
+        wrap(owner, name, around)
+
+    def _before_variable(self, use: Callable[..., Any], environ: Any, *arguments: Any) -> Any:
+        if not arguments:
+            if not callers.is_importing():  # torch copies all of them while it is imported
+                self._gate.wait("reads its environment")
+        elif isinstance(arguments[0], str) and arguments[0] in self._late:
+            self._gate.wait(f"asks for {arguments[0]}")
+        return use(environ, *arguments)
+
+    def _watch_calls(self, names: tuple[str, ...], module: Any) -> None:
+        for dotted in names if self._gate.holds else ():
+            kind, _, name = dotted.rpartition(".")
+            wrap(getattr(module, kind, None) if kind else module, name, self._before_call)
+
+    def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        self._gate.wait(f"calls {function.__name__}")
+        return function(*arguments, **named)
+
+    def _on_second_used(self, *_: object) -> None:
+        self._used_s += not callers.is_importing()
+        if self._used_s >= BUDGET_S:
+            self._gate.wait(f"computes for more than {BUDGET_S} s", run_ahead=False)
+
+
+def _paths(given: Any) -> list[str]:
+    """The absolute paths among some arguments, without those that say nothing of anybody's work."""
+    named = [one or "." for one in given if one is None or isinstance(one, (str, bytes, os.PathLike))]
+    paths = [os.path.abspath(os.fsdecode(one)) for one in named]
+    return [one for one in paths if not (one + os.sep).startswith(_SYSTEM) and "/__pycache__" not in one]
+
+
+def _is_directory(path: str) -> bool:
+    try:
+        return stat.S_ISDIR(_stat(path).st_mode)
+    except (OSError, ValueError):
+        return False

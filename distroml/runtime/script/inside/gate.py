@@ -1,0 +1,118 @@
+"""Where a standby process waits until its worker releases it. ``fence`` says when it has come there."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import stat
+import threading
+
+from . import callers
+from .line import HELD_OUTPUT, IMPORTS, ORDERS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .imports import Imports
+    from .line import Line
+
+_stat = os.stat  # the fence replaces it
+
+
+class Gate:
+    """Closed at first, then open for good.
+
+    Args:
+        descriptor: a pipe that brings the variables of the generation, or ends where the process is not needed.
+    """
+
+    def __init__(self, directory: str, descriptor: int, line: Line, imports: Imports) -> None:
+        self._directory, self._descriptor = directory, descriptor
+        self._line, self._imports = line, imports
+        with open(os.path.join(directory, ORDERS), "rb") as file:
+            self.orders = json.load(file)
+        """As ``script.programs.StandbyOrders``."""
+        self.on_open: list[Callable[[], object]] = []
+        self._environment, self._folder = dict(os.environ), os.getcwd()
+        self._seen: dict[str, object] = {}
+        self._closed = True
+        self._ran_ahead = False
+        self._turn = threading.Lock()
+        self._own = threading.local()
+
+    @property
+    def holds(self) -> bool:
+        """Whether this thread would have to wait; what the gate does itself is free."""
+        return self._closed and not getattr(self._own, "busy", False)
+
+    def saw(self, path: str) -> None:
+        """The script has looked at a file that is not expected to change. If it does, the script starts anew."""
+        if path not in self._seen:
+            self._seen[path] = _signature(path)
+
+    def wait(self, before: str, *, run_ahead: bool = True) -> None:
+        """Return when the process is a rank; ``before`` says what it was about to do."""
+        if not self.holds:
+            return
+        is_main = threading.current_thread() is threading.main_thread()
+        if run_ahead and is_main and not self._ran_ahead and not callers.is_importing():
+            self._ran_ahead = True
+            self._imports.run_ahead(self._noted_imports(), lambda: self._closed)
+        self._own.busy = True
+        with self._turn:
+            if self._closed:
+                self._line.tell("Waits", before[:200])
+                self._open(self._released())
+
+    def _noted_imports(self) -> bytes:
+        descriptor = self.orders["imports"]
+        notes = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
+        os.close(descriptor)
+        return notes
+
+    def _released(self) -> dict[str, str]:
+        with open(self._descriptor, "rb") as pipe:
+            told = pipe.read()
+        if not told:
+            os._exit(0)  # exit handlers could have effects
+        variables: dict[str, str] = json.loads(told)
+        return variables
+
+    def _open(self, variables: dict[str, str]) -> None:
+        for undo in self.on_open:
+            undo()
+        changed = [path for path, was in self._seen.copy().items() if _signature(path) != was]
+        with contextlib.suppress(OSError), open(self.orders["log"], "wb") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+            if changed:
+                why = f"{changed[0]} has changed since the standby process read it"
+                log.write(os.fsencode(f"distroml: cold start: {why}\n"))
+            else:
+                with open(os.path.join(self._directory, HELD_OUTPUT), "rb") as held:
+                    shutil.copyfileobj(held, log)
+        if changed:
+            self._start_anew(variables)
+        self._imports.set_variables(variables)
+        self._closed = False
+
+    def _start_anew(self, variables: dict[str, str]) -> None:
+        command = self.orders["command"]
+        try:
+            os.unlink(os.path.join(self._directory, IMPORTS))
+            os.chdir(self._folder)
+            os.execvpe(command[0], command, {**self._environment, **variables})
+        finally:
+            os._exit(1)  # the script could catch an error, and go on with what it has read
+
+
+def _signature(path: str) -> object:
+    """What differs once a file has changed. Of a directory it only counts that there is one."""
+    try:
+        found = _stat(path)
+    except (OSError, ValueError):
+        return None
+    return stat.S_ISDIR(found.st_mode) or (found.st_size, found.st_mtime_ns)

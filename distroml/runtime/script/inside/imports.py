@@ -1,0 +1,140 @@
+"""Watches what a script imports: to hook into libraries once they are there, and for its standby process to import ahead.
+
+Much is imported late, such as torch's compiler by the first optimizer. A standby process that waits has the time for it. But a
+library may read variables or ``sys.path`` that the script sets further on, so each import is noted with how far that had got.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import importlib.util
+import os
+import sys
+
+from . import callers
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+    from typing import Any
+
+MAX_NOTED = 50_000
+
+
+class Imports:
+    """A finder for the front of ``sys.meta_path`` that finds nothing by itself.
+
+    Args:
+        notes: the file in which imports are noted. Only the first process of a script does that.
+    """
+
+    def __init__(self, notes: str) -> None:
+        self._hooks: dict[str, list[Callable[[Any], None]]] = {}
+        self._finding: set[str] = set()
+        self._noted: set[str] = set()
+        self._variables_set = 0
+        self._notes: int | None = None
+        self._pid = os.getpid()
+        with contextlib.suppress(OSError):
+            self._notes = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            os.putenv = functools.partial(self._put_variable, os.putenv)
+
+    def after(self, name: str, hook: Callable[[Any], None]) -> None:
+        """Call ``hook`` with a module once it has been run, before anybody else gets it."""
+        if name in sys.modules:
+            hook(sys.modules[name])
+        else:
+            self._hooks.setdefault(name, []).append(hook)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name in self._finding:
+            return None
+        # Libraries look for many packages that they never import.
+        if sys._getframe(1).f_back.f_code.co_name != "find_spec":  # type: ignore[union-attr]
+            self._note(name)
+        if name not in self._hooks:
+            return None
+        self._finding.add(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._finding.discard(name)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            spec.loader = _Hooked(spec, self._hooks[name])  # type: ignore[assignment]
+        return spec
+
+    def run_ahead(self, notes: bytes, goes_on: Callable[[], bool]) -> None:
+        """Import the libraries that another process noted, in its order: with cycles, another order may fail."""
+        for line in notes.decode(errors="replace").split("\n")[:-1]:
+            name, _, stage = line.partition(" ")
+            if not goes_on():
+                return
+            if name not in sys.modules:
+                with contextlib.suppress(Exception):  # it failed there too, or will say so in its turn
+                    if self._may_run_ahead(name, stage):
+                        importlib.import_module(name)
+
+    def set_variables(self, variables: dict[str, str]) -> None:
+        """Set variables that the script does not set itself."""
+        before = self._variables_set
+        os.environ.update(variables)
+        self._variables_set = before
+
+    def _may_run_ahead(self, name: str, stage: str) -> bool:
+        parent = name.rpartition(".")[0]
+        if parent not in sys.modules and (parent or stage != self._stage()):
+            return False
+        spec = importlib.util.find_spec(name)
+        if spec is None or name.endswith("__main__"):
+            return False
+        places = [spec.origin] if spec.origin else spec.submodule_search_locations or []
+        return all(callers.is_library(place) for place in places)
+
+    def _stage(self) -> str:
+        return ascii((self._variables_set, sys.path[:2]))
+
+    def _note(self, name: str) -> None:
+        is_new = name not in self._noted and len(self._noted) < MAX_NOTED
+        if self._notes is not None and is_new and os.getpid() == self._pid:
+            self._noted.add(name)
+            stage = "" if "." in name else self._stage()
+            with contextlib.suppress(OSError, UnicodeError):
+                os.write(self._notes, f"{name} {stage}\n".encode())
+
+    def _put_variable(self, put: Callable[..., None], name: object, value: object) -> None:
+        put(name, value)
+        self._variables_set += callers.is_user()
+
+
+class _Hooked:
+    """Stands in for the loader of a module until that is run."""
+
+    def __init__(self, spec: ModuleSpec, hooks: list[Callable[[Any], None]]) -> None:
+        self._spec, self._hooks = spec, hooks
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
+        for hook in self._hooks:
+            hook(module)
+
+
+def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Have ``around(function, *arguments)`` called in place of a function, where this version of a library has it."""
+    function = getattr(owner, name, None)
+    if function is None:
+        return
+
+    @functools.wraps(function)
+    def wrapped(*arguments: Any, **named: Any) -> Any:
+        return around(function, *arguments, **named)
+
+    setattr(owner, name, wrapped)

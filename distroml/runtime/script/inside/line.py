@@ -1,0 +1,35 @@
+"""How a script tells its worker what it does: lines of JSON in a named pipe. Also the names that both sides must know.
+
+A pipe with a name reaches through shells and forks, and short writes of several processes never mix.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+DIRECTORY = "DISTROML_PROGRAM"
+"""Variable: the directory with the files below. It also marks all processes that descend from one start of a script."""
+GATE = "DISTROML_GATE"
+"""Variable of a standby process: the descriptor on which it is released."""
+PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
+
+
+class Line:
+    """The writing end. Where nobody reads, nothing is told: the script never fails for that."""
+
+    def __init__(self, directory: str) -> None:
+        self._pipe: int | None = None
+        try:
+            self._pipe = os.open(os.path.join(directory, PIPE), os.O_WRONLY | os.O_NONBLOCK)
+        except OSError:
+            return
+        os.set_blocking(self._pipe, True)
+
+    def tell(self, kind: str, *fields: object) -> None:
+        """Send one of the messages of ``script.news``."""
+        if self._pipe is not None:
+            try:
+                os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")
+            except OSError:
+                self._pipe = None

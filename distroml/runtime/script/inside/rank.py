@@ -1,0 +1,140 @@
+"""What a script's process tells of itself without being asked to: its steps, and that it meets the other ranks."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+from .imports import Imports, wrap
+from .line import DIRECTORY, GATE, IMPORTS, Line
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from .gate import Gate
+
+current: Rank | None = None
+"""Of this process, if a worker started it."""
+
+
+def install() -> None:
+    """Called once, as the interpreter starts."""
+    global current
+    directory = os.environ.get(DIRECTORY)
+    if not directory:
+        return
+    line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
+    gate = _gate(directory, line, imports) if GATE in os.environ else None
+    current = Rank(line, gate)
+    current.watch(imports)
+    sys.meta_path.insert(0, imports)
+    line.tell("Started", os.getpid())
+
+
+def _gate(directory: str, line: Line, imports: Imports) -> Gate:
+    try:
+        from .fence import Fence
+        from .gate import Gate
+
+        gate = Gate(directory, int(os.environ.pop(GATE)), line, imports)
+        Fence(gate, imports).put_up()
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+        os._exit(1)  # Python would go on to run the script, beside the rank that it is to follow
+    return gate
+
+
+class Rank:
+    """One process of a script."""
+
+    def __init__(self, line: Line, gate: Gate | None) -> None:
+        self._line, self._gate = line, gate
+        self._stepped: set[int] = set()
+        """The optimizers that took part in the present step."""
+        self.own_count: Callable[[], int] | None = None
+        """Completed steps, where the script's loop knows them (``distroml.elastic``)."""
+
+    def watch(self, imports: Imports) -> None:
+        imports.after("torch.optim.optimizer", self._watch_optimizers)
+        imports.after("torch.serialization", self._watch_files)
+        imports.after(
+            "torch.distributed.distributed_c10d",
+            lambda module: wrap(module, "init_process_group", self._meet),
+        )
+        imports.after(
+            "torch.distributed.rendezvous",
+            lambda module: wrap(module, "_create_c10d_store", _create_store),
+        )
+        for framework in ("jax", "tensorflow"):  # they meet in their own ways
+            imports.after(framework, lambda _: self._line.tell("Met"))
+
+    def log(self, values: dict[str, float], step: int | None) -> None:
+        self._wait("logs metrics")
+        if step is None and self.own_count is not None:
+            step = self.own_count()
+        for name, value in values.items():
+            self._line.tell("Logged", step, name, repr(value))  # JSON has no NaN
+
+    def _wait(self, before: str) -> None:
+        if self._gate is not None:
+            self._gate.wait(before)
+
+    def _meet(self, meet: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        self._wait("calls init_process_group")
+        self._line.tell("Meets")
+        try:
+            return meet(*arguments, **named)
+        finally:
+            self._line.tell("Met")
+
+    def _watch_files(self, module: Any) -> None:
+        def telling(kind: str) -> Callable[..., Any]:
+            def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+                result = function(*arguments, **named)
+                self._line.tell(kind)
+                return result
+
+            return around
+
+        wrap(module, "save", telling("Saved"))
+        wrap(module, "load", telling("Loaded"))
+
+    def _watch_optimizers(self, module: Any) -> None:
+        if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
+            module.register_optimizer_step_post_hook(self._after_step)
+
+    def _after_step(self, optimizer: Any, *_: object) -> None:
+        """Several optimizers make one step together; the next one begins when one of them comes again."""
+        if _is_compiling() or self.own_count is not None:
+            return
+        if not self._stepped:
+            self._wait("trains")
+            self._line.tell("Stepped", time.monotonic(), _steps_of(optimizer))
+        elif id(optimizer) in self._stepped:
+            self._stepped.clear()
+            self._line.tell("Stepped", time.monotonic())
+        self._stepped.add(id(optimizer))
+
+
+def _create_store(create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any) -> Any:
+    """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
+    if str(port) != os.environ.get("DISTROML_STORE_PORT"):
+        os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+    return create(host, port, *more, **named)
+
+
+def _steps_of(optimizer: Any) -> int | None:
+    """Steps that an optimizer has made, also before it was saved. Adam counts them; SGD does not."""
+    try:
+        return max(int(state["step"]) for state in optimizer.state.values() if "step" in state)
+    except Exception:  # its state may be anything
+        return None
+
+
+def _is_compiling() -> bool:
+    import torch
+
+    return hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()
