@@ -1,0 +1,216 @@
+"""A worker's line to a script that uses ``distroml.elastic``, and so stays from one generation to the next.
+
+The agent's orders go to the script once it may act on them, and its rendezvous keys go to the agent. Nothing that the agent's
+thread calls here waits for the script, which may be stopped.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Protocol
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.control.console import say
+from distroml.runtime.control.messages import (
+    Abort,
+    Join,
+    Progress,
+    Rendezvous,
+    RendezvousKeys,
+    Stop,
+    ToWorker,
+    Vacate,
+)
+from distroml.runtime.script.relay_wire import (
+    Channel,
+    FromScript,
+    HandOver,
+    Leaving,
+    ToScript,
+    Waiting,
+    Welcome,
+)
+
+HANDOVER_FILE = "handover.safetensors"
+HANDOVER_TIMEOUT_S = 60.0
+_CREDENTIALS = struct.Struct("iII")
+
+
+class Agent(Protocol):
+    """What is needed of the control link."""
+
+    def send(self, message: Rendezvous, /) -> None: ...
+
+
+class Relay:
+    """Serves one script at a time, for as long as the worker lives.
+
+    Args:
+        ring: wakes the worker: the script has come, parked or left, or has other marks.
+        folder: this worker's own.
+    """
+
+    def __init__(self, link: Agent, ring: Callable[[], None], folder: Path) -> None:
+        self._link, self._ring = link, ring
+        self._welcome = Welcome(handover_path=str(folder / HANDOVER_FILE))
+        self.address = f"distroml-relay-{secrets.token_hex(8)}"
+        """Of an abstract Unix socket."""
+        self.progress: Progress | None = None
+        """The newest of the generation that was begun last."""
+        self._changed = threading.Condition()
+        self._sender = ThreadPoolExecutor(1, "relay-write")
+        self._script: Channel | None = None
+        self._waiting: Waiting | None = None
+        self._join: Join | None = None
+        self._keys: list[RendezvousKeys] = []
+        """Of the newest generation; the agent sends them behind its ``Join``, each once."""
+        self._joined = self._over = self._vacated = 0
+        """Generations: the one that the script was told to join, the newest that is over, and that is to end in order."""
+        self._stop = False
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind("\0" + self.address)
+        listener.listen()
+        threading.Thread(target=self._serve, args=(listener,), name="relay", daemon=True).start()
+
+    @property
+    def attached(self) -> bool:
+        """Whether a script is in its loop."""
+        return self._script is not None
+
+    @property
+    def broken(self) -> str:
+        """Why the script has left the generation that was begun last; empty: it has not."""
+        with self._changed:
+            was_in = self._join is not None and self._join.generation == self._joined
+            return self._waiting.reason if self._waiting and was_in else ""
+
+    def take(self, message: ToWorker) -> None:
+        """A message of the agent."""
+        with self._changed:
+            match message:
+                case Join(generation=generation):
+                    self._end(generation - 1)
+                case Abort(generation=generation):
+                    self._end(generation)
+                case RendezvousKeys():
+                    self._keys.append(message)
+                    self._tell(message)
+                case Stop():
+                    self._stop = True
+                    self._pass_on_stop()
+                case Vacate(generation=generation):
+                    self._vacated = max(self._vacated, generation)
+                    self._pass_on_stop()
+
+    def begin(self, join: Join) -> None:
+        """Let the script take part in a generation, now or when it comes; ``join.host`` is where it listens."""
+        with self._changed:
+            self._join, self.progress = join, None
+            self._admit()
+
+    def await_parked(self, generation: int, timeout_s: float) -> bool:
+        """Call the script out of a generation; whether it waits for the next one within that time."""
+        with self._changed:
+            self._end(generation)
+            self._changed.wait_for(lambda: self._waiting or not self.attached, timeout_s)
+            return self._waiting is not None
+
+    def keeps(self, join: Join) -> bool:
+        """Whether the parked script can be this rank. If not, it has left its state for the next one and is to be killed."""
+        with self._changed:
+            if self._waiting is None or self._join is None:
+                return False
+            if not self._waiting.pinned or _place(join) == _place(self._join):
+                return True
+            self._tell(HandOver())
+            self._changed.wait_for(lambda: not self.attached, HANDOVER_TIMEOUT_S)
+            return False
+
+    def detach(self) -> None:
+        """The script is gone, or out of its loop."""
+        with self._changed:
+            if self._script is not None:
+                self._script.shut_down()
+            self._script = self._waiting = None
+            self._changed.notify_all()
+
+    # --- to the script; the lock is held -----------------------------------------------------------------------
+
+    def _tell(self, message: ToScript) -> None:
+        if self._script is not None:
+            self._sender.submit(self._script.send, message)
+
+    def _end(self, generation: int) -> None:
+        if generation > self._over:
+            self._over, self._keys = generation, []
+            self._tell(Abort(generation=generation))
+
+    def _admit(self) -> None:
+        join = self._join
+        if self._waiting and join and join.generation > max(self._joined, self._over):
+            self._joined, self._waiting = join.generation, None
+            self._tell(join)
+            for keys in self._keys:
+                self._tell(keys)
+            self._pass_on_stop()
+
+    def _pass_on_stop(self) -> None:
+        if self._joined and (self._stop or self._vacated == self._joined):
+            self._tell(Stop())
+
+    # --- from the script ---------------------------------------------------------------------------------------
+
+    def _serve(self, listener: socket.socket) -> None:
+        while True:
+            connection, _ = listener.accept()
+            with connection:
+                if _user_of(connection) == os.geteuid():  # an abstract socket has no permissions
+                    self._attend(Channel(connection))
+
+    def _attend(self, script: Channel) -> None:
+        with self._changed:
+            self._script = script
+            self._tell(self._welcome)
+        try:
+            for message in script.messages(FromScript):
+                if isinstance(message, Rendezvous):
+                    self._link.send(message)
+                else:
+                    self._hear(message)
+        except UNDECODABLE as error:
+            say(
+                f"the script's distroml is not the node's; leave it out of its environment ({error})"
+            )
+        self.detach()
+        self._ring()
+
+    def _hear(self, message: Waiting | Leaving | Progress) -> None:
+        with self._changed:
+            match message:
+                case Waiting() if self.attached:
+                    self._waiting = message
+                    self._admit()
+                case Leaving():
+                    self.detach()
+                case Progress() if self._join and message.generation == self._join.generation:
+                    before, self.progress = self.progress, message
+                    if before and (before.phase, before.marks) == (message.phase, message.marks):
+                        return
+            self._changed.notify_all()
+        self._ring()
+
+
+def _place(join: Join) -> tuple[int, int, int]:
+    return join.rank, join.world_size, join.local_rank
+
+
+def _user_of(connection: socket.socket) -> int:
+    told = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(told)[1])
