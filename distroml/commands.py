@@ -15,6 +15,7 @@ from distroml.model import (
     Cause,
     Checkpoint,
     Culprit,
+    FolderPart,
     Generation,
     JobStatus,
     Member,
@@ -260,6 +261,17 @@ class RaiseLevel(Command, frozen=True, gc=False, kw_only=True):
     level: int
 
 
+class CommitFolder(Command, frozen=True, gc=False, kw_only=True):
+    """A node's part of the working directory is durable, and so is ``base``; see ``KeptFolder``."""
+
+    job_id: str
+    generation: int
+    since: int
+    base: str
+    node_count: int
+    part: FolderPart
+
+
 AnyCommand = (
     RegisterNode
     | SetNodeStatus
@@ -285,6 +297,7 @@ AnyCommand = (
     | LimitRun
     | StopRecovering
     | RaiseLevel
+    | CommitFolder
 )
 
 

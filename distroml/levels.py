@@ -39,6 +39,7 @@ BROUGHT: Final[dict[int, str]] = {
 COMMANDS: Final[dict[str, int]] = {
     "LimitRun": 2,
     "StopRecovering": 2,
+    "CommitFolder": 4,
 }
 """Commands that are newer than the first level."""
 
@@ -56,6 +57,7 @@ FIELDS: Final[dict[str, int]] = {
     "Hyperparameters.clip_norm": 2,
     "Hyperparameters.drop_last": 2,
     "InitFrom.file": 2,
+    "Job.folder": 4,
     "JobSpec.script": 4,
     "JobSpec.on_restart": 4,
     "JobSpec.standby": 4,

@@ -320,6 +320,42 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     duration_s: float = 0.0
 
 
+class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
+    """The whole files that one node has in the working directory of a run."""
+
+    node: str
+    node_rank: int
+    sequence: int
+    """Grows with each commit of that node, so that a late one changes nothing."""
+    tree: str
+    unfinished: tuple[str, ...] = ()
+    """Checkpoint directories that were begun there and are not in the tree."""
+    sharded: tuple[str, ...] = ()
+    """Checkpoint directories that count only once every node has its files of them."""
+    newest: tuple[str, ...] = ()
+    """Of each series of checkpoint directories, the last one that was written there."""
+
+
+class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
+    """The working directory of a run: what all nodes began with, and what each has made of it."""
+
+    since: int = 0
+    """The generation that began with ``base``."""
+    base: str = ""
+    """Name of a tree; empty where there was nothing, or one node has it all."""
+    node_count: int = 1
+    parts: tuple[FolderPart, ...] = ()
+    """By their ``node_rank``."""
+    index: int = 0
+    """Log index of the last commit."""
+
+    @property
+    def trees(self) -> tuple[str, ...]:
+        """Names of all trees that it is made of."""
+        names = (self.base, *(part.tree for part in self.parts))
+        return tuple(dict.fromkeys(filter(None, names)))
+
+
 class Job(Struct, frozen=True, gc=False, kw_only=True):
     """A submitted job with its run, as every node knows it."""
 
@@ -373,6 +409,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """Its checkpoints were found in a store; it never ran in this cluster."""
     size_bytes: int = 0
     """What it takes in a snapshot of the state; 0 until it has ended."""
+    folder: KeptFolder | None = None
+    """What its script has written."""
 
     @property
     def name(self) -> str:

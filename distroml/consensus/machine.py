@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from distroml import commands as c
 from distroml import levels
 from distroml.commands import Entry, Outcome
-from distroml.consensus.handlers import checkpoints, cluster, generations, jobs, nodes
+from distroml.consensus.handlers import checkpoints, cluster, folders, generations, jobs, nodes
 from distroml.consensus.handlers.change import Context, Handlers, Refused
 from distroml.consensus.state import (
     MAX_KEYS,
@@ -128,4 +128,5 @@ _HANDLERS: Final[Handlers] = {
     **jobs.HANDLERS,
     **generations.HANDLERS,
     **checkpoints.HANDLERS,
+    **folders.HANDLERS,
 }

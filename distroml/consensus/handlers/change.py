@@ -70,7 +70,8 @@ def current_job(
     return job
 
 
-def _with_job(state: ClusterState, job: Job) -> ClusterState:
+def with_job(state: ClusterState, job: Job) -> ClusterState:
+    """The state with this version of a job in it."""
     jobs = without_jobs(state, ())
     jobs[job.job_id] = job
     return replace(state, jobs=jobs)
@@ -90,7 +91,7 @@ def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> 
     if stamped.terminal:
         written = levels.as_of(state.level, replace(stamped, size_bytes=0))
         stamped = replace(stamped, size_bytes=len(msgspec.msgpack.encode(written)))
-    return _with_job(state, stamped)
+    return with_job(state, stamped)
 
 
 def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tuple[Event, ...]]:

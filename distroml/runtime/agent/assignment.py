@@ -51,9 +51,13 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
     def blob_dir(self) -> Path:
         return self.data_dir / "blobs"
 
+    @property
+    def runs_dir(self) -> Path:
+        return self.data_dir / "runs"
+
     def run_dir(self, run_id: str) -> Path:
         """Where a run has its code, and its script works."""
-        return self.data_dir / "runs" / run_id
+        return self.runs_dir / run_id
 
 
 class Process(Struct, frozen=True, kw_only=True):

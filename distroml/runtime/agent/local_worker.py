@@ -345,6 +345,11 @@ class LocalWorker:
             self._enter(join)
         return True
 
+    def answer(self, done: control.FilesDone) -> None:
+        """Pass on what has become of a request, if it is still there to hear it."""
+        if self.link is not None:
+            self.link.send(done)
+
     def abort(self) -> None:
         """Have it leave the collectives of all that it was told to join, once."""
         told = max(self.told, self.fact.generation)
@@ -437,6 +442,8 @@ def generation_in(message: FromWorker) -> int | None:
                 raise Misbehaved(f"its rendezvous key '{key[:80]}' names no generation")
             return generation
         case control.Hello() | control.Parked() | control.Failed() | control.NeedCheckpoint():
+            return None
+        case control.NeedCode() | control.NeedFolder() | control.KeepFolder():
             return None
     return message.generation
 

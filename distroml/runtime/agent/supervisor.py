@@ -33,6 +33,7 @@ from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
+from distroml.runtime.folder.service import FolderService
 from distroml.runtime.replicas.for_workers import ALONE, ForWorkers
 
 ADOPT_TIMEOUT_S = 4.0
@@ -51,6 +52,7 @@ class Supervisor:
         arrived: called with a barrier at which a local rank stands, that rank, and its value.
         rank_host: the address at which ranks listen for those of other nodes; empty: as the settings say.
         copies: keeps copies of shards on other nodes, and brings what workers are to read.
+        folders: does the same for code and the working directories of scripts.
         spawner: makes what forks the workers.
         monotonic: seconds of a clock that only goes forward.
     """
@@ -65,6 +67,7 @@ class Supervisor:
         arrived: Callable[[Barrier, int, int], None],
         rank_host: Callable[[], str] = lambda: "",
         copies: ForWorkers = ALONE,
+        folders: FolderService | None = None,
         spawner: Callable[[Path, SpawnEvents, Path], Spawner] = Spawner,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -73,7 +76,7 @@ class Supervisor:
         self._current, self._changed = current, changed
         self._arrived = arrived
         self._rank_host = rank_host
-        self._copies = copies
+        self._copies, self._folders = copies, folders
         self._monotonic = monotonic
         self._state = self._active = ClusterState()
         """What the log says; the same with jobs that have not ended only, of which there are few."""
@@ -158,6 +161,8 @@ class Supervisor:
             if local.alive:
                 self._output.ship_log(local, final=True)
         await self._server.stop()
+        if self._folders is not None:
+            await self._folders.stop()
 
     @property
     def tasks(self) -> list[asyncio.Task[None]]:
@@ -371,6 +376,9 @@ class Supervisor:
         local.heard_s = self._monotonic()
         if self._copies.takes(local, message, self._changed):
             return
+        if self._folders is not None and isinstance(message, control.FilesRequest):
+            self._folders.take(local.fact.job_id, message, local.answer)
+            return
         phase = local.fact.phase
         told = local.take(message)
         match message:
@@ -421,6 +429,9 @@ class Supervisor:
         self._exits.tend()
 
     def _prune_when_due(self) -> None:
+        if self._folders is not None:
+            busy = {run_id for (run_id, _), local in self._workers.items() if local.alive}
+            self._folders.sweep_when_due(self._settings.runs_dir, busy)
         if self._output.prune_due and self._current():  # before, it knows too few jobs
             self._output.prune(
                 {job.run_id for job in self._state.jobs.values()},

@@ -34,6 +34,7 @@ from distroml.runtime.control.messages import (
     Awaited,
     CheckpointHere,
     Failed,
+    FilesDone,
     Finished,
     FrameReader,
     FromWorker,
@@ -119,7 +120,7 @@ class ControlLink:
         self.meetings = Meetings(self.send)
         """Barriers with the other ranks, by way of the agents."""
         self.supply = Supply(self.send)
-        """Files of checkpoints, which the agent brings here."""
+        """Files that the agent brings here, or takes to other nodes."""
         self._wake = threading.Condition(threading.RLock())
         self._lifecycle: deque[FromWorker] = deque()
         self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
@@ -284,7 +285,7 @@ class ControlLink:
             for message in frames.feed(data):
                 if isinstance(message, Released | Awaited):
                     self.meetings.take(message)
-                elif isinstance(message, CheckpointHere):
+                elif isinstance(message, CheckpointHere | FilesDone):
                     self.supply.take(message)
                 else:
                     self._on_message(message)

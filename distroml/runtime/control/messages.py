@@ -13,7 +13,8 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
-from distroml.model import Checkpoint, FailureKind
+from distroml.commands import CommitFolder
+from distroml.model import Checkpoint, FailureKind, KeptFolder
 from distroml.reports import (
     Marks,
     ProgramEnd,
@@ -208,6 +209,30 @@ class NeedCheckpoint(Struct, frozen=True, tag=True, kw_only=True):
     """It has read broken bytes: what is here is to be compared, and replaced from other nodes."""
 
 
+class NeedCode(Struct, frozen=True, tag=True, kw_only=True):
+    """The blobs of the job's code are to be on this node."""
+
+    number: int = 0
+    """Comes back with the answer."""
+
+
+class NeedFolder(Struct, frozen=True, tag=True, kw_only=True):
+    """The blobs of the run's working directory are to be on this node, as of log index ``index`` or later."""
+
+    number: int = 0
+    index: int
+
+
+class KeepFolder(Struct, frozen=True, tag=True, kw_only=True):
+    """The trees of ``commit`` are on this node: they are to be made durable, and committed."""
+
+    number: int = 0
+    commit: CommitFolder
+
+
+FilesRequest = NeedCode | NeedFolder | KeepFolder
+
+
 class Failed(Struct, frozen=True, tag=True, kw_only=True):
     """The last frame of a worker that ends with an error."""
 
@@ -231,6 +256,7 @@ FromWorker = (
     | ShardAbandoned
     | Arrive
     | NeedCheckpoint
+    | FilesRequest
     | Failed
     | Finished
 )
@@ -301,6 +327,14 @@ class CheckpointHere(Struct, frozen=True, tag=True, kw_only=True):
     """Of the problem."""
 
 
+class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
+    """Answers a ``FilesRequest``, with the run's working directory as the log has it."""
+
+    number: int
+    folder: KeptFolder = KeptFolder()
+    problem: str = ""
+
+
 ToWorker = (
     RendezvousKeys
     | Stop
@@ -312,6 +346,7 @@ ToWorker = (
     | Save
     | Committed
     | CheckpointHere
+    | FilesDone
 )
 
 

@@ -1,0 +1,41 @@
+"""Nodes commit their parts of a run's working directory."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml import commands as c
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Handlers,
+    Refused,
+    current_job,
+    with_job,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import ACTIVE, KeptFolder
+
+
+def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolder) -> Change:
+    job = current_job(state, command.job_id, command.generation, *ACTIVE, outgoing=True)
+    folder, part = job.folder or KeptFolder(), command.part
+    if command.since < folder.since:
+        raise Refused(
+            "stale-generation",
+            f"the files of job '{job.job_id}' are those of generation {folder.since}, not {command.since}",
+        )
+    if command.since > folder.since:  # its base has all that counted of the parts so far
+        folder = KeptFolder(since=command.since, base=command.base, node_count=command.node_count)
+    if any(one.node == part.node and one.sequence >= part.sequence for one in folder.parts):
+        return Change(state, job_id=job.job_id)
+    others = (one for one in folder.parts if one.node != part.node)
+    parts = tuple(sorted((*others, part), key=lambda one: one.node_rank))
+    folder = replace(folder, parts=parts, index=context.index)
+    # Not stamped as a change: a script that writes files must not put off what is timed from the job's last one.
+    return Change(with_job(state, replace(job, folder=folder)), job_id=job.job_id)
+
+
+HANDLERS: Final[Handlers] = {c.CommitFolder: _commit_folder}

@@ -1,0 +1,67 @@
+"""What is where in the directory that a run has on a node, and how its workers take turns there."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import stat
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+LOCK_LOOK_S = 0.002
+
+Check = Callable[[], None]
+"""Called now and then during what may take long; what it raises ends that."""
+
+
+class RunDirectory:
+    """Paths only."""
+
+    def __init__(self, root: Path) -> None:
+        self.files = root / "files"
+        """The working directory of all scripts on this node."""
+        self.code = root / "code"
+        """The shipped code alone, for adapters."""
+        self.keeping = root / "keeping"
+        self.ledger = self.keeping / "ledger"
+        self.lock = self.keeping / "lock"
+        """Held by the one worker that may change the ledger."""
+        self.versions = self.keeping / "versions"
+        """Whole versions of files, by the names of their blobs."""
+        self.writers = self.keeping / "writers"
+        self.only_copy = self.keeping / "only-copy"
+        """Exists while something could not be kept: the directory then stays for as long as the job is known."""
+
+
+@contextlib.contextmanager
+def locked(path: Path, check: Check) -> Iterator[None]:
+    """Be the only one, of all threads and processes, who holds ``path``."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("ab") as file:
+        while True:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                check()
+                time.sleep(LOCK_LOOK_S)
+        try:
+            yield
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a child that is being started has the descriptor too
+
+
+def remove(path: Path) -> None:
+    """Remove whatever is there, also directories that a script has made read-only. Links are not followed."""
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+        return
+    path.chmod(stat.S_IRWXU)
+    for parent, directories, _ in os.walk(path):
+        for inner in (Path(parent, name) for name in directories):
+            if not inner.is_symlink():
+                inner.chmod(stat.S_IRWXU)
+    shutil.rmtree(path)

@@ -1,0 +1,100 @@
+"""What the name of a file says about how scripts write it. Pure."""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Final, NamedTuple
+
+CACHED_PATHS = 65_536
+CACHES: Final = frozenset({"__pycache__", ".ipynb_checkpoints", ".venv"})
+"""Directories that are never kept."""
+
+_STATE = "checkpoint|ckpt|chkpt|snapshot|save|state|model|weights"
+_NUMBERED: Final = re.compile(
+    rf"((?:(?:[a-z_.-]*[_.-])?(?:{_STATE}|step|epoch|iter|iteration|update)s?[_.=-]?)?)(\d+)(?:[_.-].*)?",
+    re.IGNORECASE,
+)
+_STATE_DIRECTORY: Final = re.compile(rf"{_STATE}|latest|last", re.IGNORECASE)
+_STATE_FILE: Final = re.compile(
+    rf"{_STATE}|optim|sched|scaler|rng|shard|meta|\.(pth?|bin|safetensors|pkl|pickle|np[yz]|h5|keras|msgpack|distcp)$",
+    re.IGNORECASE,
+)
+_TEMPORARY: Final = re.compile(
+    r"(^|/)[._]?te?mp[_.-][^/]*$|[._-](te?mp|part|partial|incomplete)$|[.-]tmp[.-]?\d+$|(^|/)\.tmp\w+$"
+)
+_LOG: Final = re.compile(
+    r"\.(log(\.\d+)?|out|err|jsonl|ndjson|csv|tsv|(db|sqlite3?)(-wal|-journal)?)$|tfevents[^/]*$"
+    r"|(^|[/_.-])(logs?|stdout|stderr)(([_.\d-][^/]*)?\.txt)?$|(^|/)(wandb|\.hydra)/|(^|/)hparams\.yaml$"
+)
+_PROGRAM: Final = re.compile(r"\.(py|pyi|pyx|sh|so|cu|c|cpp|h)$")
+_DIGITS: Final = re.compile(r"\d+")
+
+
+class Numbered(NamedTuple):
+    """A checkpoint directory such as ``out/checkpoint-40``. Those of a series sort by age."""
+
+    series: str
+    """``out/checkpoint-``"""
+    numbers: tuple[int, ...]
+    path: str
+
+
+@functools.lru_cache(CACHED_PATHS)
+def numbered(directory: str) -> Numbered | None:
+    """The innermost checkpoint directory that a directory is, or is in."""
+    if not directory:
+        return None
+    parent, slash, name = directory.rpartition("/")
+    found = _NUMBERED.fullmatch(name)
+    if found is None or not (found[1] or name.isdigit()):  # such as a date
+        return numbered(parent)
+    if not found[1] and (outer := numbered(parent)):  # such as a rank's own in a checkpoint
+        return outer
+    return Numbered(parent + slash + found[1], numbers_in(name), directory)
+
+
+def checkpoint_of(path: str) -> Numbered | None:
+    """The checkpoint directory that a file is in."""
+    return numbered(path.rpartition("/")[0])
+
+
+@functools.lru_cache(CACHED_PATHS)
+def group_of(path: str) -> str:
+    """Files that are saved together have the same group: their directory and a slash. Any other file is its own."""
+    if checkpoint := checkpoint_of(path):
+        return f"{checkpoint.path}/"
+    directory, _, name = path.rpartition("/")
+    is_state = _STATE_FILE.search(name) or holds_state(directory)
+    # The best model is saved at other times than the newest.
+    return f"{directory}/" if is_state and "best" not in name and not is_temporary(path) else path
+
+
+def holds_state(directory: str) -> bool:
+    """Whether a directory is named like one that a script resumes from."""
+    return bool(numbered(directory) or _STATE_DIRECTORY.search(directory.rpartition("/")[2]))
+
+
+@functools.lru_cache(CACHED_PATHS)
+def is_log(path: str) -> bool:
+    """Whether a file is of use however far it was written."""
+    return _LOG.search(path) is not None
+
+
+def is_temporary(path: str) -> bool:
+    """Whether a file is named like one that is about to be renamed."""
+    return _TEMPORARY.search(path) is not None
+
+
+def is_program(path: str) -> bool:
+    return _PROGRAM.search(path) is not None
+
+
+@functools.lru_cache(CACHED_PATHS)
+def shape_of(path: str) -> str:
+    """The same for paths that differ in steps and ranks only."""
+    return _DIGITS.sub("#", path)
+
+
+def numbers_in(name: str) -> tuple[int, ...]:
+    return tuple(map(int, _DIGITS.findall(name)))

@@ -1,0 +1,134 @@
+"""The agent's side: brings code and files for its workers, commits what they have kept, and clears up after ended runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from pathlib import Path
+from typing import Any, Protocol
+
+from distroml.commands import CommitFolder, Outcome
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, NotFound, Unavailable
+from distroml.model import Job, KeptFolder
+from distroml.runtime.control.messages import (
+    FilesDone,
+    FilesRequest,
+    KeepFolder,
+    NeedCode,
+    NeedFolder,
+)
+from distroml.runtime.folder.layout import RunDirectory, remove
+
+CATCH_UP_S = 30.0
+"""How long a request waits for this node's copy of the log."""
+FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.05
+SWEEP_S = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+class TreeCopies(Protocol):
+    """Moves trees and their blobs between this node and the others."""
+
+    async def bring(self, name: str, job: Job, /) -> object: ...
+
+    async def spread(self, name: str, job: Job, /) -> object: ...
+
+
+class FolderService:
+    """Keeps nothing that an agent which comes back would miss: workers repeat their requests.
+
+    Args:
+        current: whether ``state`` has all that was acknowledged before this node began.
+    """
+
+    def __init__(
+        self,
+        blobs: TreeCopies,
+        *,
+        state: Callable[[], ClusterState],
+        current: Callable[[], bool],
+        propose: Callable[[CommitFolder], Awaitable[Outcome]],
+    ) -> None:
+        self._blobs, self._state, self._current, self._propose = blobs, state, current, propose
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._sweeping: asyncio.Task[None] | None = None
+        self._sweep_at_s = 0.0
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
+        """Begin with what a worker asks for; it is answered whatever happens."""
+
+        async def serve() -> None:
+            try:
+                done = FilesDone(number=request.number, folder=await self._do(job_id, request))
+            except Exception as error:
+                if not isinstance(error, DistroMLError | OSError):
+                    _log.exception("job %s: a request for files failed", job_id)
+                done = FilesDone(number=request.number, problem=str(error) or repr(error))
+            answer(done)
+
+        self._start(serve())
+
+    def sweep_when_due(self, runs_dir: Path, busy: Collection[str]) -> None:
+        """Remove the directories of runs that have ended, but for those in ``busy``, which still have workers here."""
+        under_way = self._sweeping is not None and not self._sweeping.done()
+        if time.monotonic() >= self._sweep_at_s and self._current() and not under_way:
+            self._sweep_at_s = time.monotonic() + SWEEP_S
+            self._sweeping = self._start(self._sweep(runs_dir, busy))
+
+    async def _do(self, job_id: str, request: FilesRequest) -> KeptFolder:
+        job = await self._job(job_id, request.index if isinstance(request, NeedFolder) else 0)
+        folder = job.folder or KeptFolder()
+        match request:
+            case NeedCode() if job.spec.code:
+                await self._blobs.bring(job.spec.code, job)
+            case NeedFolder():
+                for name in folder.trees:  # in turn, since they share most of their blobs
+                    await self._blobs.bring(name, job)
+            case KeepFolder(commit=commit) if commit.since >= folder.since:
+                for name in {commit.base, commit.part.tree} - {"", *folder.trees}:
+                    await self._blobs.spread(name, job)
+                # A refusal says that the run has gone on, which the worker is about to hear.
+                outcome = await self._propose(commit)
+                return (await self._job(job_id, outcome.index)).folder or folder
+        return folder
+
+    async def _job(self, job_id: str, index: int) -> Job:
+        """The job, once this node has applied the log up to ``index``."""
+        ends_s, pause_s = time.monotonic() + CATCH_UP_S, FIRST_LOOK_S
+        while not self._current() or self._state().index < index:
+            if time.monotonic() >= ends_s:
+                raise Unavailable(
+                    f"this node has not caught up with the others in {CATCH_UP_S:g} s"
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, LAST_LOOK_S)
+        if (job := self._state().jobs.get(job_id)) is None:
+            raise NotFound(f"There is no job '{job_id}'.")
+        return job
+
+    async def _sweep(self, runs_dir: Path, busy: Collection[str]) -> None:
+        # Listed before the state is read, so that a run which begins meanwhile is known.
+        found = [path for path in runs_dir.glob("*") if path.name not in busy]
+        jobs = {job.run_id: job for job in self._state().jobs.values()} if found else {}
+        for path in found:
+            job = jobs.get(path.name)
+            try:
+                if job is None or (job.terminal and not RunDirectory(path).only_copy.exists()):
+                    await asyncio.to_thread(remove, path)
+            except OSError as error:
+                _log.debug("%s cannot be removed yet: %s", path, error)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
