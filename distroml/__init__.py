@@ -12,6 +12,8 @@ from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
+    from distroml.runtime.elastic.run import elastic as elastic
+    from distroml.runtime.script.telling import log as log
     from distroml.runtime.training.adapter import FrameworkAdapter as FrameworkAdapter
     from distroml.runtime.training.group.rendezvous import CollectiveBroken as CollectiveBroken
     from distroml.runtime.training.state.checkpoint_manager import (
@@ -29,6 +31,8 @@ _LAZY = {
     "FrameworkAdapter": "distroml.runtime.training.adapter",
     "StateBlob": "distroml.runtime.training.state.train_state",
     "TrainState": "distroml.runtime.training.state.train_state",
+    "elastic": "distroml.runtime.elastic.run",
+    "log": "distroml.runtime.script.telling",
 }
 
 __all__ = [
@@ -40,6 +44,8 @@ __all__ = [
     "StateBlob",
     "TrainState",
     "__version__",
+    "elastic",
+    "log",
 ]
 
 

@@ -16,11 +16,11 @@ from distroml.cli.context import (
     local_time,
     print_json,
     print_table,
-    size,
 )
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.terminal import note, say
 from distroml.client import SAVE_TIMEOUT_S, AsyncClient, Json
+from distroml.client.sizes import size
 from distroml.errors import InvalidRequest, NotFound, StoreError, Unavailable
 
 SAFETENSORS, TORCH = ".safetensors", ".pt"

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from distroml.cli.context import Ctx, print_json, print_table, size
+from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
+from distroml.client.sizes import size
 from distroml.model import NodeStatus
 
 

@@ -122,13 +122,3 @@ def local_time(at: object) -> str:
     if not isinstance(at, str):
         return "-"
     return datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
-
-
-def size(count: object) -> str:
-    """Bytes in the largest binary unit that keeps it at least 1."""
-    if not isinstance(count, int | float):
-        return "-"
-    value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
-    while round(value, 1) >= 1024 and len(units) > 1:
-        value, units = value / 1024, units[1:]
-    return f"{value:.0f} {units[0]}" if units[0] == "B" else f"{value:.1f} {units[0]}"

@@ -20,6 +20,8 @@ from urllib.parse import quote
 import msgspec
 
 from distroml import levels
+from distroml.client.code.package import Package, pack
+from distroml.client.code.upload import upload
 from distroml.client.failover import DEFAULT_URL
 from distroml.client.transport import DEFAULT_TIMEOUT_S, Json, Transport
 from distroml.errors import Conflict, Unavailable
@@ -29,6 +31,7 @@ from distroml.text.values import unwrapped
 
 __all__ = ["AsyncClient", "Json"]
 
+FILES_PER_PAGE = 10_000
 WAIT_POLL_S = 0.25
 SAVE_TIMEOUT_S = 300.0
 """How long a checkpoint that was asked for is waited for."""
@@ -86,6 +89,19 @@ class AsyncClient:
             spec = levels.sparing(spec)  # also an older node reads what it can do
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
         return await self._transport.call("POST", "/api/jobs", body=body, key=key or _new_key())
+
+    async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
+        """Send those files of a directory that the cluster lacks; the name to give as a specification's ``code``.
+
+        Raises:
+            InvalidSpec: the directory cannot be read, or is over a limit.
+        """
+        package = (
+            directory
+            if isinstance(directory, Package)
+            else await asyncio.to_thread(pack, directory)
+        )
+        return await upload(self._transport, package)
 
     async def jobs(
         self,
@@ -166,6 +182,24 @@ class AsyncClient:
         """The last ``tail`` lines that the workers (or one rank) wrote."""
         params = {"rank": rank, "tail": tail}
         return await self._transport.call("GET", _path(job_id, "logs"), params=params)
+
+    async def files(self, job_id: str, path: str | None = None) -> Json:
+        """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one."""
+        files: list[Json] = []
+        params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
+        while True:
+            page = await self._transport.call("GET", _path(job_id, "files"), params=params)
+            files += page["files"]
+            if page["next_cursor"] is None:
+                return {**page, "files": files}
+            params["cursor"] = page["next_cursor"]
+
+    async def download_file(
+        self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
+    ) -> int:
+        """Fetch one file that a script has written, whole or not at all; its size in bytes."""
+        source = _path(job_id, "files", quote(path))
+        return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
     async def checkpoints(self, job_id: str) -> Json:
         """The checkpoints of a job that are in the log and kept."""

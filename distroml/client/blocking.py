@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 from distroml.client.asynchronous import LONG_TIMEOUT_S, SAVE_TIMEOUT_S, AsyncClient, Json
+from distroml.client.code.package import Package
 from distroml.client.transport import DEFAULT_TIMEOUT_S
 from distroml.spec import JobSpec
 
@@ -58,6 +60,10 @@ class Client:
     def submit(self, spec: JobSpec | Json | bytes, *, key: str | None = None) -> Json:
         """See ``AsyncClient.submit``."""
         return self._run(self._client.submit(spec, key=key))
+
+    def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
+        """See ``AsyncClient.upload_code``."""
+        return self._run(self._client.upload_code(directory))
 
     def jobs(
         self,
@@ -109,6 +115,16 @@ class Client:
     def logs(self, job_id: str, *, rank: int | None = None, tail: int | None = None) -> Json:
         """See ``AsyncClient.logs``."""
         return self._run(self._client.logs(job_id, rank=rank, tail=tail))
+
+    def files(self, job_id: str, path: str | None = None) -> Json:
+        """See ``AsyncClient.files``."""
+        return self._run(self._client.files(job_id, path))
+
+    def download_file(
+        self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
+    ) -> int:
+        """See ``AsyncClient.download_file``."""
+        return self._run(self._client.download_file(job_id, path, target, timeout_s=timeout_s))
 
     def checkpoints(self, job_id: str) -> Json:
         """See ``AsyncClient.checkpoints``."""

@@ -10,7 +10,7 @@ import asyncio
 import random
 import secrets
 import time
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -43,6 +43,7 @@ RESUME_PAUSE_S = 0.05
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 END_EVENT = "end"
 PROBLEM_PREFIX = "/problems/"
+UPLOAD_TIMEOUT_S = 4 * 3600.0
 DOWNLOAD_IDLE_S = 600.0
 """A node verifies a whole export before it sends the first byte."""
 
@@ -126,13 +127,28 @@ class Transport:
                 failover.failed(busy, reached=True, maybe_done=unknown, retry_after_s=retry_after_s)
                 continue
             self._preferred = failover.index
-            if status >= 400:
-                raise error_from_problem(status, answer)
-            if str(answer.get("type", "")).startswith(PROBLEM_PREFIX):
-                # The node had to send its status before it knew how this ends.
-                raise error_from_problem(int(answer.get("status", 500)), answer)
-            return answer
+            return _accepted(status, answer)
         raise failover.error(f"{method} {path}", key)
+
+    async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
+        """PUT bytes to the node that answered last. Where that one is Unavailable, the next call begins with another."""
+        index = self._preferred
+        attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
+        headers = {"Content-Type": "application/octet-stream"}
+        try:
+            async with asyncio.timeout(None) as stall:
+                data = _watched(chunks, stall, self.timeout_s)
+                status, _, answer, why = await self._ask(
+                    attempt, "PUT", path, data=data, headers=headers
+                )
+            if status not in _TRY_ELSEWHERE:
+                return _accepted(status, answer)
+        except (library().ClientError, OSError) as error:
+            if isinstance(error.__cause__, DistroMLError):  # raised by ``chunks``
+                raise error.__cause__ from None
+            why = causes.of_error(error, attempt.url)
+        self._preferred = (index + 1) % len(self.urls)
+        raise Unavailable(f"{attempt.url} ({why})")
 
     async def download(
         self, path: str, target: Path, *, params: Params | None = None, timeout_s: float
@@ -145,7 +161,7 @@ class Transport:
             OSError: it cannot be written.
         """
         failover = self._failover(timeout_s=timeout_s)
-        part = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
+        part = target.with_name(f".{target.name[:48]}.{secrets.token_hex(4)}.part")
         try:
             while (attempt := failover.next(_now())) is not None:
                 await asyncio.sleep(attempt.wait_s)
@@ -300,6 +316,26 @@ def note_sent() -> aiohttp.TraceConfig:
     config: aiohttp.TraceConfig = library().TraceConfig()
     config.on_request_headers_sent.append(sent)
     return config
+
+
+async def _watched(
+    chunks: Iterator[bytes], stall: asyncio.Timeout, limit_s: float
+) -> AsyncIterator[bytes]:
+    """Each chunk has to be taken within ``limit_s``: aiohttp has no limit for a node that has stopped reading."""
+    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+        stall.reschedule(asyncio.get_running_loop().time() + limit_s)
+        yield chunk
+    stall.reschedule(None)
+
+
+def _accepted(status: int, answer: Json) -> Json:
+    """The answer, unless it is a problem document."""
+    if status >= 400:
+        raise error_from_problem(status, answer)
+    if str(answer.get("type", "")).startswith(PROBLEM_PREFIX):
+        # The node had to send its status before it knew how this ends.
+        raise error_from_problem(int(answer.get("status", 500)), answer)
+    return answer
 
 
 def _query(params: Params | None) -> dict[str, str]:

@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from distroml.cli.context import print_table, size
+from distroml.cli.context import print_table
+from distroml.client.sizes import size
 from distroml.cli.incidents import print_incidents
 from distroml.client import Json
 from distroml.demo.story import Facts

@@ -1,0 +1,133 @@
+"""Which paths git ignores, and what a ``.distromlignore`` says.
+
+Paths are relative to the directory that is packed, with ``/`` between their parts and after the name of a directory.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import unicodedata
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from distroml.errors import InvalidSpec
+from distroml.text.decoding import Unreadable, decode
+
+IGNORE_FILE: Final = ".distromlignore"
+GIT_TIMEOUT_S: Final = 60.0
+_LIST_IGNORED: Final = (
+    "ls-files",
+    "-z",
+    "--others",
+    "--ignored",
+    "--exclude-standard",
+    "--directory",
+)
+_REPOSITORY_VARIABLES: Final = frozenset({"GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"})
+"""Set in git's hooks, where they would make each directory the top of that repository."""
+
+Ignored = Callable[[str], bool]
+
+
+class Patterns:
+    """The lines of a file like ``.gitignore``.
+
+    Raises:
+        InvalidSpec: a line is no pattern.
+    """
+
+    def __init__(self, file: Path) -> None:
+        # Imported here since it takes as long as packing a small directory, and most need no patterns.
+        from pathspec import GitIgnoreSpec
+
+        lines = _composed(_text_of(file)).splitlines()
+        patterns = []
+        for number, line in enumerate(lines, 1):
+            try:
+                patterns += list(GitIgnoreSpec.from_lines([line]).patterns)
+            except ValueError:
+                if file.name == IGNORE_FILE:  # git passes over such lines in its own files
+                    told = f"{file}, line {number}: {line!r} is no pattern; write it as in a .gitignore."
+                    raise InvalidSpec(told, field="code") from None
+        self._spec = GitIgnoreSpec(patterns)
+        self._negated = [line[1:].rstrip(" /") for line in lines if line.startswith("!")]
+
+    def ignores(self, path: str) -> bool | None:
+        """False where a line with ``!`` brings it back, None where no line is about it."""
+        return self._spec.check_file(_composed(path)).include
+
+    def may_bring_back_from(self, directory: str) -> bool:
+        """Whether an ignored directory, which may be a whole dataset, has to be searched."""
+        return any(_may_match_below(line, _composed(directory)) for line in self._negated)
+
+
+def _may_match_below(pattern: str, directory: str) -> bool:
+    if "/" not in pattern:
+        return True
+    names = directory.rstrip("/").split("/")
+    for wanted, name in zip(pattern.lstrip("/").split("/"), names, strict=False):
+        if wanted == "**" or "\\" in wanted:
+            return True
+        if not fnmatchcase(name, wanted):
+            return False
+    return True
+
+
+def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
+    """What git ignores in a directory; None where git is not installed, has no repository there, or ignores all of it.
+
+    Args:
+        prefix: the directory's own path.
+    """
+    environ = {
+        name: value for name, value in os.environ.items() if name not in _REPOSITORY_VARIABLES
+    }
+    try:
+        listing = subprocess.run(
+            ["git", *_LIST_IGNORED],
+            cwd=directory,
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=GIT_TIMEOUT_S,
+            check=True,
+        ).stdout
+    except (OSError, subprocess.CalledProcessError):
+        return None
+    except subprocess.TimeoutExpired:
+        raise InvalidSpec(
+            f"git has not listed the files of {directory} within {GIT_TIMEOUT_S:g} s. Submit from a smaller directory.",
+            field="code",
+        ) from None
+    names = os.fsdecode(listing).split("\0")
+    if "./" in names:
+        return None
+    ignored = {_composed(prefix + name).rstrip("/") for name in names if name}
+    return lambda path: _composed(path).rstrip("/") in ignored
+
+
+def read_from_gitignore(file: Path, prefix: str, outer: Ignored) -> Ignored:
+    """What git would ignore below ``prefix``, where it cannot be asked: the nearest file that speaks of a path decides."""
+    patterns = Patterns(file)
+
+    def ignored(path: str) -> bool:
+        verdict = patterns.ignores(path.removeprefix(prefix))
+        return outer(path) if verdict is None else verdict
+
+    return ignored
+
+
+def _text_of(file: Path) -> str:
+    raw = file.read_bytes()
+    try:
+        return decode(raw)
+    except Unreadable:  # such as a comment in Latin-1, which git does not mind
+        return raw.decode(errors="replace")
+
+
+def _composed(text: str) -> str:
+    """macOS may list an accent as a character of its own, which git and editors join with its letter."""
+    return unicodedata.normalize("NFC", text)

@@ -1,0 +1,188 @@
+"""The selected files of a directory, hashed and within the limits."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+
+from distroml import trees
+from distroml.client.code.ignoring import IGNORE_FILE
+from distroml.client.code.selection import Reason, Selection, select
+from distroml.client.sizes import files_and_size, size
+from distroml.errors import InvalidSpec
+from distroml.trees import Entry, Tree
+
+CHUNK_BYTES: Final = 256 * 1024
+MAX_NAMED: Final = 8
+"""Paths in one sentence."""
+
+
+@dataclass(frozen=True)
+class Package:
+    """Code that is ready to be sent."""
+
+    root: Path = Path()
+    tree: Tree = Tree()
+    left_out: Mapping[str, Reason] = field(default_factory=dict)
+    generated: Mapping[str, bytes] = field(default_factory=dict)
+    """Files of the tree that are not on the disk."""
+
+    def adding(self, files: Mapping[str, bytes]) -> Package:
+        """This package with further files, given by path and contents."""
+        added = [
+            Entry(path=path, blob=trees.name_of(data), size_bytes=len(data))
+            for path, data in files.items()
+        ]
+        tree = trees.tree_of([*self.tree.entries, *added])
+        return replace(self, tree=tree, generated={**self.generated, **files})
+
+    def has(self, path: str) -> bool:
+        """Whether there is such a file, link or directory."""
+        return any(f"{entry.path}/".startswith(f"{path}/") for entry in self.tree.entries)
+
+    def why_left_out(self, path: str) -> Reason | None:
+        """The reason that was given for ``path``, or for the nearest directory above it."""
+        above = [out for out in self.left_out if f"{path}/".startswith(out.rstrip("/") + "/")]
+        return self.left_out[max(above, key=len)] if above else None
+
+    def contents(self, entry: Entry) -> Iterator[bytes]:
+        """A file's bytes as they were hashed. What was appended since, as to a log, does no harm.
+
+        Raises:
+            InvalidSpec: it has changed otherwise.
+        """
+        if (data := self.generated.get(entry.path)) is not None:
+            yield from (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+            return
+        digest = blake3()
+        for chunk in _read(self.root, entry):
+            digest.update(chunk)
+            yield chunk
+        if digest.hexdigest() != entry.blob:
+            raise _changed(entry)
+
+    def notes(self) -> list[str]:
+        """What goes along and what does not, for people."""
+        count = sum(1 for entry in self.tree.entries if entry.blob)
+        lines = [f"Code: {files_and_size(count, self.tree.size_bytes)}, from {self.root}"]
+        for reason in Reason:
+            paths = [path for path, why in self.left_out.items() if why is reason]
+            # Directories near the top first: that is where data is, which a script may miss.
+            paths.sort(key=lambda path: (path.rstrip("/").count("/"), not path.endswith("/")))
+            if paths:
+                lines.append(
+                    f"Left out ({reason}): {_some([self._shown(path) for path in paths[:MAX_NAMED]], len(paths))}"
+                )
+        return lines
+
+    def _shown(self, left_out: str) -> str:
+        return f"{left_out} (in part)" if self.has(left_out.rstrip("/")) else left_out
+
+
+def pack(directory: str | os.PathLike[str]) -> Package:
+    """Select and hash what goes along of a directory.
+
+    Raises:
+        InvalidSpec: it is no directory, is over a limit, or has a file that cannot be read.
+    """
+    root = Path(os.path.realpath(os.path.expanduser(directory)))
+    if not os.path.isdir(root):
+        raise InvalidSpec(
+            f"code: {root} is no directory; name the one that has your code.", field="code"
+        )
+    try:
+        found = select(root, trees.MAX_ENTRIES)
+    except OSError as error:
+        raise _unreadable(error) from None
+    _check(root, found)
+    files = [_hashed(root, entry) for entry in found.files]
+    return Package(root, trees.tree_of([*files, *found.others]), found.left_out)
+
+
+def _check(root: Path, found: Selection) -> None:
+    entries = [*found.files, *found.others]
+    size_bytes = sum(entry.size_bytes for entry in entries)
+    if len(entries) > trees.MAX_ENTRIES:
+        counts = _largest({entry.path: 1 for entry in entries})
+        largest = [f"{path} ({count:,})" for path, count in counts]
+        raise _too_large(f"{root} has more files than the limit of {trees.MAX_ENTRIES:,}", largest)
+    if size_bytes > trees.MAX_CODE_BYTES:
+        sizes = _largest({entry.path: entry.size_bytes for entry in entries})
+        largest = [f"{path} ({size(count)})" for path, count in sizes]
+        raise _too_large(
+            f"{root} has {size(size_bytes)}, and the limit is {size(trees.MAX_CODE_BYTES)}", largest
+        )
+    for entry in entries:
+        if problem := trees.path_problem(entry.path):
+            raise InvalidSpec(
+                f"code: {entry.path!r} {problem}, or name it in {IGNORE_FILE}.", field="code"
+            )
+
+
+def _largest(weights: Mapping[str, int], below: str = "") -> list[tuple[str, int]]:
+    """The heaviest entries of a directory; where nearly all of one is in a single folder of it, that folder."""
+    totals: Counter[str] = Counter()
+    for path, weight in weights.items():
+        if path.startswith(below):
+            name, slash, _ = path.removeprefix(below).partition("/")
+            totals[below + name + slash] += weight
+    largest = []
+    for path, total in totals.most_common(1 if below else MAX_NAMED):
+        inner, share = _largest(weights, path)[0] if path.endswith("/") else ("", 0)
+        largest.append(
+            (inner, share) if inner.endswith("/") and share > 0.9 * total else (path, total)
+        )
+    return largest
+
+
+def _hashed(root: Path, entry: Entry) -> Entry:
+    digest = blake3()
+    for chunk in _read(root, entry):
+        digest.update(chunk)
+    return msgspec.structs.replace(entry, blob=digest.hexdigest())
+
+
+def _read(root: Path, entry: Entry) -> Iterator[bytes]:
+    remaining = entry.size_bytes
+    try:
+        with open(os.path.join(root, entry.path), "rb", buffering=0) as file:
+            while remaining:
+                if not (chunk := file.read(min(remaining, CHUNK_BYTES))):
+                    raise _changed(entry)
+                remaining -= len(chunk)
+                yield chunk
+    except OSError as error:
+        raise _unreadable(error) from None
+
+
+def _some(shown: Sequence[str], count: int) -> str:
+    return ", ".join(shown) + (f" and {count - len(shown):,} more" if count > len(shown) else "")
+
+
+def _too_large(what: str, largest: Sequence[str]) -> InvalidSpec:
+    return InvalidSpec(
+        f"The code in {what}. The largest: {', '.join(largest)}. Name what the job does not need in {IGNORE_FILE}, and keep "
+        "data where all nodes can read it.",
+        field="code",
+    )
+
+
+def _unreadable(error: OSError) -> InvalidSpec:
+    return InvalidSpec(
+        f"code: {error.filename} cannot be read: {error.strerror}. If the job does not need it, name it in {IGNORE_FILE}.",
+        field="code",
+    )
+
+
+def _changed(entry: Entry) -> InvalidSpec:
+    return InvalidSpec(
+        f"code: {entry.path} changed before it was sent. Submit again, or name it in {IGNORE_FILE}.",
+        field="code",
+    )

@@ -1,0 +1,184 @@
+"""Which files of a directory go along with a job, and why the others do not. No file's contents are read here."""
+
+from __future__ import annotations
+
+import os
+import stat
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from distroml.client.code.ignoring import (
+    IGNORE_FILE,
+    Ignored,
+    Patterns,
+    asked_of_git,
+    read_from_gitignore,
+)
+from distroml.trees import Entry
+
+_VERSION_CONTROL: Final = frozenset({".git", ".hg", ".jj", ".svn"})
+_ENVIRONMENTS: Final = frozenset({".nox", ".pixi", ".tox", ".venv", "node_modules"})
+_CACHES: Final = frozenset(
+    {
+        ".cache",
+        ".distroml",
+        ".DS_Store",
+        ".hypothesis",
+        ".ipynb_checkpoints",
+        ".mypy_cache",
+        ".pytest_cache",
+        ".ruff_cache",
+        "__pycache__",
+    }
+)
+
+
+class Reason(StrEnum):
+    """Why something is left out."""
+
+    GIT = "ignored by git"
+    IGNORE_FILE = f"ignored by {IGNORE_FILE}"
+    ENVIRONMENT = "environment"
+    CACHE = "cache"
+    NODE = "data of a node"
+    BROKEN_LINK = "link that leads nowhere or in a circle"
+    SPECIAL = "socket, pipe or device"
+
+
+_MARKS: Final = (
+    (Reason.ENVIRONMENT, {"pyvenv.cfg"}),
+    (Reason.ENVIRONMENT, {"conda-meta"}),
+    (Reason.CACHE, {"CACHEDIR.TAG"}),
+    (Reason.NODE, {"raft", "history"}),
+)
+"""What a directory is, whatever it is called, where it has all of these names in it."""
+
+
+class Selection(NamedTuple):
+    """What was found in a directory."""
+
+    files: list[Entry]
+    """With their sizes, and without blobs yet."""
+    others: list[Entry]
+    """Links and empty directories."""
+    left_out: dict[str, Reason]
+    """By path; that of a directory ends in ``/`` and stands for all in it."""
+
+    @property
+    def entry_count(self) -> int:
+        return len(self.files) + len(self.others)
+
+
+class _Scope(NamedTuple):
+    """What a directory hands down to those in it."""
+
+    ignored: Ignored = lambda _: False
+    has_git: bool = False
+    excluded: Reason | None = None
+    """It is left out, and only searched for what a ``!`` brings back."""
+    ancestors: tuple[Path, ...] = ()
+    """The real paths of itself and of those above it."""
+
+
+def select(root: Path, max_entries: int) -> Selection:
+    """Walk ``root``, a resolved path, until all is seen or more than ``max_entries`` were found.
+
+    Raises:
+        OSError: something in it cannot be read.
+    """
+    walk = _Walk(root, max_entries)
+    walk.directory("", _Scope(ancestors=(root,)))
+    return walk.found
+
+
+class _Walk:
+    def __init__(self, root: Path, max_entries: int) -> None:
+        self.found = Selection([], [], {})
+        self._root = root
+        self._max_entries = max_entries
+        own = root / IGNORE_FILE
+        self._patterns = Patterns(own) if own.exists() else None
+
+    def directory(self, prefix: str, scope: _Scope) -> None:
+        with os.scandir(self._root / prefix) as listing:
+            children = {child.name: child for child in listing}
+        marked = next((reason for reason, marks in _MARKS if marks <= children.keys()), None)
+        if marked and prefix:
+            self.found.left_out[prefix] = marked
+            return
+        scope = self._with_rules_of(prefix, scope, set(children))
+        before = self.found.entry_count
+        for name in sorted(children.keys() - _VERSION_CONTROL):
+            if self.found.entry_count > self._max_entries:
+                return
+            self._child(children[name], prefix + name, scope)
+        if prefix and not scope.excluded and self.found.entry_count == before:
+            self.found.others.append(Entry(path=prefix.rstrip("/")))  # a script may write there
+
+    def _with_rules_of(self, prefix: str, scope: _Scope, names: set[str]) -> _Scope:
+        """A submodule, like any repository within another, has rules of its own."""
+        directory = self._root / prefix
+        if not prefix or ".git" in names:
+            asked = asked_of_git(directory, prefix)
+            scope = scope._replace(ignored=asked or scope.ignored, has_git=asked is not None)
+        if not scope.has_git and ".gitignore" in names:
+            ignored = read_from_gitignore(directory / ".gitignore", prefix, scope.ignored)
+            return scope._replace(ignored=ignored)
+        return scope
+
+    def _child(self, child: os.DirEntry[str], path: str, scope: _Scope) -> None:
+        is_directory = os.path.isdir(child) if child.is_symlink() else child.is_dir()
+        shown = f"{path}/" if is_directory else path
+        if child.name in _ENVIRONMENTS or child.name in _CACHES:
+            self.found.left_out[shown] = (
+                Reason.CACHE if child.name in _CACHES else Reason.ENVIRONMENT
+            )
+            return
+        excluded = self._excluded(shown, scope)
+        if excluded:
+            if not scope.excluded:
+                self.found.left_out[shown] = excluded
+            if not (is_directory and self._patterns and self._patterns.may_bring_back_from(shown)):
+                return
+        if child.is_symlink():
+            self._link(path, scope._replace(excluded=excluded))
+        elif is_directory:
+            ancestors = (*scope.ancestors, scope.ancestors[-1] / child.name)
+            self.directory(shown, scope._replace(excluded=excluded, ancestors=ancestors))
+        else:
+            self._file(path, child.stat())
+
+    def _excluded(self, path: str, scope: _Scope) -> Reason | None:
+        verdict = self._patterns.ignores(path) if self._patterns else None
+        if verdict is not None:
+            return Reason.IGNORE_FILE if verdict else None
+        return scope.excluded or (Reason.GIT if scope.ignored(path) else None)
+
+    def _link(self, path: str, scope: _Scope) -> None:
+        """One that stays inside remains a link. What another one leads to goes in its place, since nodes do not have that."""
+        link = self._root / path
+        target = Path(os.path.realpath(link))
+        if not os.path.exists(link):
+            self.found.left_out[path] = Reason.BROKEN_LINK
+        elif target.is_relative_to(self._root):
+            if not scope.excluded:
+                relative = Path(os.path.relpath(target, link.parent))
+                self.found.others.append(Entry(path=path, link=relative.as_posix()))
+        elif not target.is_dir():
+            self._file(path, target.stat())
+        elif any(ancestor.is_relative_to(target) for ancestor in scope.ancestors):
+            self.found.left_out[path] = Reason.BROKEN_LINK
+        else:
+            self.directory(
+                f"{path}/", scope._replace(has_git=False, ancestors=(*scope.ancestors, target))
+            )
+
+    def _file(self, path: str, status: os.stat_result) -> None:
+        if stat.S_ISREG(status.st_mode):
+            executable = bool(status.st_mode & stat.S_IXUSR)
+            self.found.files.append(
+                Entry(path=path, size_bytes=status.st_size, executable=executable)
+            )
+        else:
+            self.found.left_out[path] = Reason.SPECIAL

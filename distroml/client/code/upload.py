@@ -1,0 +1,63 @@
+"""Brings a package to a cluster: a node is shown the list of files, and is sent those that it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from distroml import trees
+from distroml.client.code.package import CHUNK_BYTES, Package
+from distroml.client.transport import Json, Transport
+from distroml.errors import CodeMissing, MethodNotAllowed, NotBuilt, NotFound, Unavailable
+
+ATTEMPTS_PER_NODE: Final = 3
+SLOWEST_BYTES_PER_S: Final = 1024**2
+"""Nodes may copy the code among themselves before they answer; they get time for that at this pace."""
+
+
+async def upload(transport: Transport, package: Package) -> str:
+    """The package's name, once the cluster has all of it. Where a node breaks off, the next one is sent what it lacks."""
+    trouble = ""
+    for _ in range(ATTEMPTS_PER_NODE * len(transport.urls)):
+        answer = await _announce(transport, package)
+        try:
+            if answer["missing"]:
+                path = f"/api/code/{answer['name']}"
+                answer = await transport.upload(path, _blobs(package, answer["missing"]))
+        except (CodeMissing, Unavailable) as error:
+            trouble = error.detail
+            continue
+        if not answer["missing"]:
+            return str(answer["name"])
+        trouble = "the node still lacked some files"
+    raise Unavailable(
+        f"The code could not be sent to any node; at last: {trouble.rstrip('.')}. Submit again."
+    )
+
+
+async def _announce(transport: Transport, package: Package) -> Json:
+    timeout_s = transport.timeout_s + package.tree.size_bytes / SLOWEST_BYTES_PER_S
+    try:
+        return await transport.call(
+            "POST", "/api/code", body=trees.encode(package.tree), timeout_s=timeout_s
+        )
+    except (NotFound, MethodNotAllowed):
+        raise NotBuilt(
+            "This cluster runs an older version, which takes neither code nor scripts. Upgrade it, or submit an entrypoint "
+            "that is on the nodes' path, without code.",
+            field="code",
+        ) from None
+
+
+def _blobs(package: Package, names: Sequence[str]) -> Iterator[bytes]:
+    """The body of an upload, with many small files in one chunk."""
+    entries = {entry.blob: entry for entry in package.tree.entries}
+    pending = bytearray()
+    for name in names:
+        pending += trees.blob_header(name, entries[name].size_bytes)
+        for chunk in package.contents(entries[name]):
+            if len(pending) >= CHUNK_BYTES:
+                yield bytes(pending)
+                pending.clear()
+            pending += chunk
+    yield bytes(pending)
