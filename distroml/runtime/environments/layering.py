@@ -1,0 +1,113 @@
+"""Lays a virtual environment over the node's own packages: what it does not have itself comes from there.
+
+``--system-site-packages`` would not do: it reaches the base installation, and a node mostly runs in a virtual environment too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import shutil
+import site
+import sysconfig
+import venv
+from collections.abc import Iterator
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+
+from packaging.utils import canonicalize_name
+
+import distroml
+
+SHEBANG_BYTES = 1024
+_OUR_PACKAGE = Path(distroml.__file__).parent
+_STAND_IN = "STAND-IN"
+
+
+def node_folders() -> list[str]:
+    """Where the node's packages are installed, in the order in which they count."""
+    own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    return [folder for folder in (*own, *site.getsitepackages()) if os.path.isdir(folder)]
+
+
+def node_fingerprint() -> list[str]:
+    """Changes when a package of the node does; reads no file."""
+    records = (path for folder in node_folders() for path in Path(folder).glob("*.*-info"))
+    return sorted(map(str, (_OUR_PACKAGE, *records)))
+
+
+def node_packages() -> dict[str, Distribution]:
+    """By their normalized names."""
+    found: dict[str, Distribution] = {}
+    for one in distributions(path=node_folders()):
+        if names := one.metadata.get_all("Name"):  # an interrupted install leaves some without
+            found.setdefault(canonicalize_name(names[0]), one)
+    return found
+
+
+def python_of(folder: Path) -> Path:
+    """The interpreter of an environment."""
+    return folder / "bin" / "python"
+
+
+def create(folder: Path) -> None:
+    """An environment that has nothing of its own yet."""
+    venv.create(folder, symlinks=True)
+    # A script talks to its worker through this very version of ours, whatever is installed.
+    first = folder / "node"
+    first.mkdir()
+    (first / _OUR_PACKAGE.name).symlink_to(_OUR_PACKAGE)
+    lines = [f"import sys; sys.path.insert(0, {str(first)!a})"]
+    lines += [f"import site; site.addsitedir({one!a})" for one in node_folders()]
+    # Such files are read in the order of their names, and editable packages must come before the node's.
+    (_site_of(folder) / "zz-node.pth").write_text("\n".join(lines) + "\n")
+
+
+@contextlib.contextmanager
+def stand_ins(folder: Path, packages: dict[str, Distribution]) -> Iterator[None]:
+    """For a while have the node's packages look as if they were installed in the environment.
+
+    uv follows no ``.pth`` file, so it would download them all again. A stand-in has metadata and no files: where another
+    version is needed, uv removes nothing but the stand-in.
+    """
+    for name, package in packages.items():
+        record = _site_of(folder) / f"{name.replace('-', '_')}-{package.version}.dist-info"
+        fields = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {package.version}"]
+        fields += [f"Requires-Dist: {one}" for one in package.requires or ()]
+        extras = package.metadata.get_all("Provides-Extra") or ()
+        fields += [f"Provides-Extra: {one}" for one in extras]
+        own = [f"{record.name}/{file},," for file in ("METADATA", "RECORD", _STAND_IN)]
+        record.mkdir()
+        for file, lines in (("METADATA", fields), ("RECORD", own), (_STAND_IN, [])):
+            (record / file).write_text("\n".join(lines) + "\n", encoding="utf-8")
+    yield
+    for mark in list(_site_of(folder).glob(f"*.dist-info/{_STAND_IN}")):
+        shutil.rmtree(mark.parent)
+
+
+def add_commands(folder: Path) -> None:
+    """Have the commands of the node's packages, such as ``accelerate``, run in the environment."""
+    python = python_of(folder)
+    for command in Path(sysconfig.get_path("scripts")).glob("*"):
+        own = python.with_name(command.name)
+        if os.path.lexists(own) or not command.is_file():
+            continue
+        if not os.access(command, os.R_OK | os.X_OK):
+            continue
+        if _is_python(command):
+            own.write_text(f'#!/bin/sh\nexec {shlex.join([str(python), str(command)])} "$@"\n')
+            own.chmod(0o755)
+        else:
+            own.symlink_to(command)
+
+
+def _is_python(command: Path) -> bool:
+    with command.open("rb") as file:
+        first, _, rest = file.read(SHEBANG_BYTES).partition(b"\n")
+    # The second form is what installers write where the interpreter's path is long or has a space.
+    return first.startswith(b"#!") and (b"python" in first or rest.startswith(b"'''exec'"))
+
+
+def _site_of(folder: Path) -> Path:
+    return Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
