@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.script.metrics import Reading
 from distroml.runtime.script.metrics.line_forms import parse_line
 
@@ -36,7 +37,8 @@ class LineReader:
         lines = (self._unfinished + data).replace(b"\r", b"\n").split(b"\n")
         self._unfinished = b"" if final else lines.pop()[: MAX_LINE_BYTES + 1]
         texts = (line.decode(errors="replace") for line in lines if 0 < len(line) <= MAX_LINE_BYTES)
-        return [self._checked(reading) for text in texts if (reading := parse_line(text))]
+        readings = (parse_line(OWN_SECRETS.text(text)) for text in texts)
+        return [self._checked(reading) for reading in readings if reading]
 
     def _next_bytes(self, limit: int) -> bytes:
         with self._path.open("rb") as file:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.runtime.control.masking import Mask
 from distroml.runtime.script.metrics.lines import MAX_BEHIND_BYTES, MAX_READ_BYTES, LineReader
 
 
@@ -53,3 +54,9 @@ def test_steps_that_begin_anew_in_each_epoch_are_not_those_of_the_run(log: Path)
     for position in [(0, 10), (0, 20), (1, 10), (1, 20)]:
         append(log, b"epoch %d step %d loss 0.5\n" % position)
     assert [reading.step for reading in LineReader(log, 0).read()] == [10, 20, None, None]
+
+
+def test_a_secret_does_not_become_a_metric(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("distroml.runtime.script.metrics.lines.OWN_SECRETS", Mask(["482913"]))
+    append(log, b"loss=1 pin=482913\n")
+    assert LineReader(log, 0).read() == [(None, {"loss": 1})]
