@@ -16,6 +16,7 @@ SCHEDULES ?= 20
 NETWORK_TOOLS := iproute2 nftables $(if $(wildcard /run/systemd/system),,nginx-light)
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -31,8 +32,8 @@ venv: $(STAMP) ## make the environment in .venv with all pinned packages
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
 
-test: check network-tools ## all checks, then all tests, in JOBS processes
-	@echo "All tests take about 25 minutes on 2 cores; the quick ones come first."
+test: check $(FRAMEWORKS_STAMP) network-tools ## all checks, then all tests, in JOBS processes
+	@echo "All tests take about 30 minutes on 2 cores; the quick ones come first."
 	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
 check: $(STAMP) ## lint, format, types and import rules
@@ -94,4 +95,10 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo "Installing the pinned packages into $(VENV) (torch is the large one) ..."
 	@$(INSTALL) torch==2.13.0
 	@$(INSTALL) -e '.[digits,dev]'
+	@touch $@
+
+# Only tests need these, so the demo does not wait for them.
+$(FRAMEWORKS_STAMP): $(STAMP)
+	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Lightning) ..."
+	@$(INSTALL) -e '.[frameworks]'
 	@touch $@
