@@ -47,7 +47,7 @@ def secrets_of(plan: WorkerPlan) -> dict[str, str]:
     for name in plan.spec.secrets:
         if name not in plan.secrets:
             raise InvalidSpec(f"secrets: {_why_missing(plan, name)}.", field="secrets")
-    return plan.secrets
+    return {name: plan.secrets[name] for name in plan.spec.secrets}
 
 
 def _why_missing(plan: WorkerPlan, name: str) -> str:
