@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Struct
 
 from distroml.cli.context import print_table
-from distroml.client.sizes import size
 from distroml.cli.incidents import print_incidents
 from distroml.client import Json
+from distroml.client.sizes import size
 from distroml.demo.story import Facts
 
 LEAST_ACCURACY = 0.85

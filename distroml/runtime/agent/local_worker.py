@@ -260,7 +260,8 @@ class LocalWorker:
             step=message.step,
             epoch=message.epoch,
             total_steps=message.total_steps or fact.total_steps,
-            rendezvous={} if at_work else fact.rendezvous,
+            # A script's ranks meet when they please.
+            rendezvous={} if at_work and message.program_pid is None else fact.rendezvous,
             marks=message.marks or fact.marks,
             timing=message.timing or fact.timing,
             waiting_s=message.waiting_s,

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from distroml.model import Job
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, worker_plan
 from distroml.runtime.agent.local_worker import LocalWorker
 from distroml.runtime.agent.spawner import WorkerId
 from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.masking import Mask
 from distroml.runtime.control.messages import Hello, Join, Running, WorkerPlan
+from distroml.runtime.environments.secrets import look_up
 
 WORKERS_PER_INCARNATION = 1_000_000
 """Names of workers never repeat: each life of an agent has so many of its own."""
@@ -41,6 +45,7 @@ class Roster:
         self._spawns += 1
         worker = self._settings.incarnation * WORKERS_PER_INCARNATION + self._spawns
         plan = worker_plan(job, worker, join, self._settings, self._control_path)
+        plan = replace(plan, secrets=look_up(Path(plan.secrets_dir), job.spec.secrets))
         fact = WorkerFact(
             job_id=plan.job_id,
             run_id=plan.run_id,
@@ -53,6 +58,7 @@ class Roster:
         )
         local = LocalWorker(fact, Path(plan.log_path), now_s, join)
         self.workers[plan.run_id, worker] = local
+        local.tail.mask.add(plan.secrets.values())
         return plan, local
 
     def taken_over(self, told: Running, now_s: float) -> LocalWorker:
@@ -69,12 +75,16 @@ class Roster:
         )
         local = LocalWorker(fact, Path(told.log_path), now_s, from_end=True)
         local.adopted = True
+        # It may end before it has said which secrets it has.
+        secrets_dir = self._settings.secrets_dir or self._settings.data_dir / "secrets"
+        local.tail.mask.add(look_up(secrets_dir).values())
         self.workers[told.run_id, told.worker] = local
         self._by_pid[told.pid] = told.run_id, told.worker
         return local
 
     def introduce(self, local: LocalWorker, hello: Hello) -> None:
         """Take the message in which a worker that was taken over says where it stands."""
+        local.tail.mask = Mask(hello.secrets)
         local.introduce(hello)
         spawned_by = local.fact.worker // WORKERS_PER_INCARNATION
         self.workers_since = min(self.workers_since or spawned_by, spawned_by)

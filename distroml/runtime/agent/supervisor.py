@@ -374,6 +374,10 @@ class Supervisor:
         if local is None or not local.alive:
             return
         local.heard_s = self._monotonic()
+        if isinstance(
+            message, control.Progress | control.Parked | control.Failed | control.Finished
+        ):
+            message = local.tail.mask.within(message)
         if self._copies.takes(local, message, self._changed):
             return
         if self._folders is not None and isinstance(message, control.FilesRequest):

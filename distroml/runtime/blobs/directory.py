@@ -80,7 +80,7 @@ class BlobDirectory:
     def size(self, name: str) -> int | None:
         """None where it is not here."""
         try:
-            return os.stat(self._place(name)).st_size  # noqa: PTH116
+            return os.stat(self._place(name)).st_size
         except FileNotFoundError:
             return None
 

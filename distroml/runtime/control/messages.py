@@ -101,6 +101,8 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     """This node's copies of code and of the files of scripts."""
     environments_dir: str = ""
     secrets_dir: str = ""
+    secrets: dict[str, str] = {}
+    """Those that the job names, as far as the node has them."""
 
 
 class MetricRecord(Struct, frozen=True, array_like=True):
@@ -126,6 +128,8 @@ class Hello(Struct, frozen=True, tag=True, kw_only=True):
     """0 before the first one."""
     rank: int
     step: int = 0
+    secrets: tuple[str, ...] = ()
+    """What is to be masked in its output; the node may have other values by now."""
 
 
 class Rendezvous(Struct, frozen=True, tag=True, kw_only=True):

@@ -117,7 +117,9 @@ class FolderService:
 
     async def _sweep(self, runs_dir: Path, busy: Collection[str]) -> None:
         # Listed before the state is read, so that a run which begins meanwhile is known.
-        found = [path for path in runs_dir.glob("*") if path.name not in busy]
+        found = await asyncio.to_thread(
+            lambda: [path for path in runs_dir.glob("*") if path.name not in busy]
+        )
         jobs = {job.run_id: job for job in self._state().jobs.values()} if found else {}
         for path in found:
             job = jobs.get(path.name)

@@ -1,0 +1,106 @@
+"""The code that was shipped with a job, from its blobs to files on this node."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.messages import NeedCode, WorkerPlan
+from distroml.runtime.folder.layout import Check, RunDirectory, locked, remove
+from distroml.runtime.folder.union import Entries, by_path, parents_of
+from distroml.trees import Entry, name_of
+
+MAX_FETCHES = 8
+"""Each replaces a damaged blob, which shows only when it is read."""
+
+_T = TypeVar("_T")
+
+
+def unpack_code(plan: WorkerPlan, link: ControlLink, check: Check) -> Path:
+    """A directory with the files that were submitted, whatever an earlier worker did to them.
+
+    Raises:
+        StoreError: this node cannot get them.
+        OSError: they cannot be written.
+    """
+    run, blobs = RunDirectory(Path(plan.run_dir)), BlobDirectory(plan.blob_dir)
+
+    def unpack() -> None:
+        for entry in shipped(plan, link, check).values():
+            check()
+            if not _has_contents(run.code / entry.path, entry):
+                place(entry, run.code, blobs)
+
+    with locked(run.code.with_suffix(".lock"), check):
+        run.code.mkdir(exist_ok=True)
+        fetching(unpack, lambda: link.supply.files(NeedCode(), check))
+    return run.code
+
+
+def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
+    """What the job's code consists of. Raises ``StoreError`` where this node cannot get it."""
+    name, blobs = plan.spec.code, BlobDirectory(plan.blob_dir)
+    if name is None:
+        return {}
+    return by_path(
+        fetching(lambda: blobs.read_tree(name), lambda: link.supply.files(NeedCode(), check))
+    )
+
+
+def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
+    """The result of ``read``, which is tried again after ``fetch`` where it misses a blob."""
+    for _ in range(MAX_FETCHES):
+        try:
+            return read()
+        except MissingBlob:
+            fetch()
+    return read()
+
+
+def place(entry: Entry, root: Path, blobs: BlobDirectory, *, in_place: bool = False) -> None:
+    """Make an entry below ``root``, instead of whatever is in its way. Nothing is written through a link.
+
+    Args:
+        in_place: a process that has the file open is to go on with it.
+    """
+    for parent in reversed([root / one for one in parents_of(entry.path)]):
+        _make_directory(parent)
+    path = root / entry.path
+    if entry.link:
+        remove(path)
+        path.symlink_to(entry.link)
+    elif entry.blob:
+        if not in_place or path.is_symlink() or not path.is_file():
+            remove(path)
+        with path.open("wb") as file:
+            file.writelines(blobs.chunks(entry.blob))
+        if entry.executable:
+            path.chmod(0o755)
+    else:
+        _make_directory(path)
+    if entry.modified_ns:
+        os.utime(path, ns=(time.time_ns(), entry.modified_ns), follow_symlinks=False)
+
+
+def _make_directory(path: Path) -> None:
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+        path.mkdir()
+
+
+def _has_contents(path: Path, entry: Entry) -> bool:
+    try:
+        if entry.link:
+            return path.readlink() == Path(entry.link)
+        alike = (
+            path.lstat().st_size == entry.size_bytes
+            and os.access(path, os.X_OK) == entry.executable
+        )
+        return alike and name_of(path.read_bytes()) == entry.blob
+    except OSError:
+        return False
