@@ -17,6 +17,7 @@ from distroml.runtime.script.metrics import MAX_STEP, Reading
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _BAR: Final = re.compile(r".*\[[\d:]+(?:<[\d:?]+)?, +[\d.?]+ ?\w+/\w+")
 """A bar of tqdm, up to the values that follow its rate."""
+_PLAIN_BAR: Final = re.compile(r" *\d+%\|[^|]*\| (\d{1,15})/\d+ \[")
 _PAIR: Final = re.compile(
     r"""
     (?<![\w/@.-])
@@ -83,6 +84,12 @@ def parse_line(line: str) -> Reading | None:
     if heading := _EVALUATION.match(text):
         values = {_under(heading[1], name): number for name, number in values.items()}
     return Reading(step, values)
+
+
+def trainer_step(line: str, following: str) -> int | None:
+    """Hugging Face's Trainer prints a dict without the step, and then draws its bar again, which has it."""
+    bar = _PLAIN_BAR.match(following)
+    return int(bar[1]) if bar and line.startswith("{") and "'epoch': " in line else None
 
 
 def _pairs(text: str) -> Iterator[tuple[str, _Value]]:

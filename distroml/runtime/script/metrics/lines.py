@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from itertools import pairwise
 from pathlib import Path
 
 from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.script.metrics import Reading
-from distroml.runtime.script.metrics.line_forms import parse_line
+from distroml.runtime.script.metrics.line_forms import parse_line, trainer_step
 
 MAX_READ_BYTES = 64 * 1024
 """Most that one call takes, so that a chatty script does not keep its worker from noticing a failure."""
@@ -36,9 +37,14 @@ class LineReader:
         # A progress bar ends each of its states with a carriage return.
         lines = (self._unfinished + data).replace(b"\r", b"\n").split(b"\n")
         self._unfinished = b"" if final else lines.pop()[: MAX_LINE_BYTES + 1]
-        texts = (line.decode(errors="replace") for line in lines if 0 < len(line) <= MAX_LINE_BYTES)
-        readings = (parse_line(OWN_SECRETS.text(text)) for text in texts)
-        return [self._checked(reading) for reading in readings if reading]
+        whole = [line for line in lines if 0 < len(line) <= MAX_LINE_BYTES]
+        texts = (line.decode(errors="replace") for line in [*whole, self._unfinished])
+        readings = []
+        for text, following in pairwise(texts):
+            if reading := parse_line(OWN_SECRETS.text(text)):
+                step = trainer_step(text, following) if reading.step is None else reading.step
+                readings.append(self._checked(Reading(step, reading.values)))
+        return readings
 
     def _next_bytes(self, limit: int) -> bytes:
         with self._path.open("rb") as file:

@@ -60,3 +60,9 @@ def test_a_secret_does_not_become_a_metric(log: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr("distroml.runtime.script.metrics.lines.OWN_SECRETS", Mask(["482913"]))
     append(log, b"loss=1 pin=482913\n")
     assert LineReader(log, 0).read() == [(None, {"loss": 1})]
+
+
+def test_the_step_of_a_trainers_dict_is_taken_from_the_bar_that_follows(log: Path) -> None:
+    bar = b"\r 50%%|#####     | %d/40 [00:01<00:01, 12.98it/s]"
+    append(log, bar % 18 + b"\r    \r{'loss': '3.5', 'epoch': '0.5'}\n" + bar % 20)
+    assert LineReader(log, 0).read() == [(20, {"loss": 3.5, "epoch": 0.5})]
