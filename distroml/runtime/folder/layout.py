@@ -29,6 +29,8 @@ class RunDirectory:
         self.ledger = self.keeping / "ledger"
         self.lock = self.keeping / "lock"
         """Held by the one worker that may change the ledger."""
+        self.wanted = self.keeping / "wanted"
+        """Made by a worker that waits for the lock."""
         self.versions = self.keeping / "versions"
         """Whole versions of files, by the names of their blobs."""
         self.writers = self.keeping / "writers"

@@ -27,6 +27,10 @@ _LOG: Final = re.compile(
     r"\.(log(\.\d+)?|out|err|jsonl|ndjson|csv|tsv|(db|sqlite3?)(-wal|-journal)?)$|tfevents[^/]*$"
     r"|(^|[/_.-])(logs?|stdout|stderr)(([_.\d-][^/]*)?\.txt)?$|(^|/)(wandb|\.hydra)/|(^|/)hparams\.yaml$"
 )
+_SETTINGS: Final = re.compile(
+    r"(config|args|params|settings)[^/]*\.(json|ya?ml|toml|txt)$|\.(pid|lock)$"
+)
+_PIECE: Final = re.compile(r"(model|weights|optim|config)[^/]*$")
 _PROGRAM: Final = re.compile(r"\.(py|pyi|pyx|sh|so|cu|c|cpp|h)$")
 _DIGITS: Final = re.compile(r"\d+")
 
@@ -65,9 +69,9 @@ def group_of(path: str) -> str:
     if checkpoint := checkpoint_of(path):
         return f"{checkpoint.path}/"
     directory, _, name = path.rpartition("/")
-    is_state = _STATE_FILE.search(name) or holds_state(directory)
+    of_state = _STATE_FILE.search(name) or holds_state(directory)
     # The best model is saved at other times than the newest.
-    return f"{directory}/" if is_state and "best" not in name and not is_temporary(path) else path
+    return f"{directory}/" if of_state and "best" not in name and not is_temporary(path) else path
 
 
 def holds_state(directory: str) -> bool:
@@ -84,6 +88,21 @@ def is_log(path: str) -> bool:
 def is_temporary(path: str) -> bool:
     """Whether a file is named like one that is about to be renamed."""
     return _TEMPORARY.search(path) is not None
+
+
+def is_settings(path: str) -> bool:
+    """Whether scripts write such a file when they start, long before there is anything to resume from."""
+    return _SETTINGS.search(path) is not None
+
+
+def is_piece(path: str) -> bool:
+    """Whether a file is named like one that other files of the same save may follow."""
+    return _PIECE.search(path) is not None
+
+
+def is_state(path: str) -> bool:
+    """Whether a file looks like a checkpoint, or like a part of one."""
+    return group_of(path) != path
 
 
 def is_program(path: str) -> bool:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from posixpath import basename, dirname, split
+
+from msgspec.structs import replace
 
 from distroml.model import KeptFolder
 from distroml.runtime.folder.names import Numbered, checkpoint_of, is_log, numbered
-from distroml.trees import Entry, Tree, tree_of
+from distroml.trees import Entry, Tree, name_of, tree_of
 
 Entries = dict[str, Entry]
 """By path."""
@@ -77,6 +80,31 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
         else:
             whole_series.add(one.series)
     return found
+
+
+def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:
+    """The entries without some checkpoint directories, and the contents of blobs that are new in them.
+
+    A link or file beside them that names one, such as DeepSpeed's ``latest``, names the newest that is left.
+    """
+    gone = set(dropped)
+    left = {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}
+    contents = []
+    for one in gone:
+        parent, name = split(one.path)
+        before = max(up_to(one, map(checkpoint_of, left)), default=None)
+        blobs = {name_of(f"{name}{end}".encode()): end for end in ("", "\n")}
+        for path, entry in list(left.items()):
+            if dirname(path) != parent or not (entry.link == name or entry.blob in blobs):
+                continue
+            if before is None:
+                del left[path]
+            elif entry.link:
+                left[path] = replace(entry, link=basename(before.path))
+            else:
+                contents.append(text := (basename(before.path) + blobs[entry.blob]).encode())
+                left[path] = replace(entry, blob=name_of(text), size_bytes=len(text))
+    return left, contents
 
 
 def up_to(last: Numbered, others: Iterable[Numbered | None]) -> Iterator[Numbered]:

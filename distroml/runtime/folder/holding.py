@@ -1,0 +1,103 @@
+"""Holds a file still while it is read.
+
+Linux grants a read lease (fcntl(2)) only on a file that nobody has open for writing, and whoever opens it for that waits until
+the lease is given up. So even a file that is rewritten all the time can be copied whole. On file systems without leases ``/proc``
+says who writes, and the stamp whether somebody did meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from distroml.runtime.folder.saves import Stamp
+from distroml.runtime.folder.scanning import stamp_of
+
+RETRY_S = 0.001
+
+
+class Held:
+    """A file that is open for reading, or a link; a context manager.
+
+    Raises:
+        OSError: it is gone, or cannot be read.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.link = os.readlink(path) if path.is_symlink() else ""
+        how = os.O_PATH if self.link else os.O_RDONLY | os.O_NONBLOCK
+        self.descriptor = os.open(path, how | os.O_NOFOLLOW)
+        self.stamp = self._stamp()
+
+    def __enter__(self) -> Held:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(OSError):  # a child that is being started has the descriptor too
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        os.close(self.descriptor)
+
+    def freeze(self, patience_s: float = 0.0) -> bool:
+        """Keep writers out from now on; False where one has the file open for longer than ``patience_s``."""
+        ends_s = time.monotonic() + patience_s
+        while not self.link and not self._lease():
+            if time.monotonic() >= ends_s:
+                return False
+            time.sleep(RETRY_S)
+        return True
+
+    def has_changed(self) -> bool:
+        """Since ``freeze``: the kernel takes a lease away from who keeps a writer waiting for long."""
+        return self._stamp() != self.stamp
+
+    def is_appended_to(self) -> bool:
+        """Whether a process has it open for appending. Takes milliseconds."""
+        return any(flags & os.O_APPEND for flags in _open_flags(self._path))
+
+    def _lease(self) -> bool:
+        try:
+            # That a writer waits is told by a signal; this one is ignored, where SIGIO would end the process.
+            fcntl.fcntl(self.descriptor, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        except OSError as error:
+            self.stamp = self._stamp()
+            if isinstance(error, BlockingIOError) and not _is_remote(
+                os.fstat(self.descriptor).st_dev
+            ):
+                return False
+            return not any(flags & os.O_ACCMODE for flags in _open_flags(self._path))
+        self.stamp = self._stamp()
+        return True
+
+    def _stamp(self) -> Stamp:
+        return stamp_of(os.fstat(self.descriptor))
+
+
+@functools.cache
+def _is_remote(device: int) -> bool:
+    """Network file systems refuse leases in the same words as if somebody were writing."""
+    number = f" {os.major(device)}:{os.minor(device)} "
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    return any(
+        number in line and line.partition(" - ")[2].startswith(("nfs", "cifs", "smb"))
+        for line in mounts
+    )
+
+
+def _open_flags(path: Path) -> Iterator[int]:
+    """How each process that has a file open has opened it."""
+    wanted = str(path.resolve())
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+            for one in descriptors:
+                with contextlib.suppress(OSError):
+                    if os.readlink(one.path) == wanted:
+                        told = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
+                        yield int(told.partition("flags:")[2].split()[0], 8)

@@ -1,0 +1,405 @@
+"""Looks at a working directory, and copies what has become whole since the last look."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import time
+from collections import defaultdict
+from collections.abc import Collection
+from enum import Enum, auto
+from itertools import islice
+
+from distroml import trees
+from distroml.runtime.folder import names, saves
+from distroml.runtime.folder.formats import is_complete, is_lines
+from distroml.runtime.folder.holding import Held
+from distroml.runtime.folder.ledger import Ledger
+from distroml.runtime.folder.logs import has_more_lines, is_note
+from distroml.runtime.folder.notices import Notices
+from distroml.runtime.folder.pending import Pending
+from distroml.runtime.folder.saves import Save, Since, Stamps
+from distroml.runtime.folder.scanning import Listing, Scanner
+from distroml.runtime.folder.union import Entries, up_to
+from distroml.runtime.folder.versions import Versions
+from distroml.runtime.folder.writers import Writers
+
+MAX_FILES = 50_000
+"""That one node keeps of a run. The last tenth is for checkpoints, so that an unpacked dataset does not crowd them out."""
+MAX_HELD = 256
+"""Files of one save that are held still at once; further ones are copied in turn."""
+CATCH_S = 0.1
+"""How long a look waits for the gap between two writes of a file that is hardly ever closed."""
+LOG_EVERY_S = 1.0
+LOG_BYTES_PER_S = 1024**2
+"""A log is copied as a whole, so a long one less often, and not during a recovery."""
+RETRY_S = 5.0
+ANNOUNCED_S = 5.0
+"""By then every node that writes into a series of checkpoint directories has said so in a commit."""
+
+
+class Scripts(Enum):
+    """What has become of those who write."""
+
+    RUNNING = auto()
+    KILLED = auto()
+    """And are to start again, soon."""
+    ENDED = auto()
+    """Not in good order."""
+    DONE = auto()
+
+
+class Keeper:
+    """Brings a ledger up to date; storing it is up to the caller.
+
+    Args:
+        pinned: files whose changes are never kept.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        scanner: Scanner,
+        versions: Versions,
+        writers: Writers,
+        pinned: Collection[str],
+        notices: Notices,
+    ) -> None:
+        self._ledger, self._scanner, self._versions = ledger, scanner, versions
+        self._writers, self._pinned, self._notices = writers, pinned, notices
+        self._pending = Pending()
+        self._due_s: dict[str, float] = {}
+        """When a log is copied next, or a group for which there was no room."""
+        self._gone_s: dict[str, float] = {}
+        self._open_since_s: dict[str, float] = {}
+        self._shorter_since_s: dict[str, float] = {}
+        self._scripts, self._stepped_ns, self._now_s = Scripts.RUNNING, 0, 0.0
+        self._kept: dict[str, Entries] = {}
+        """The ledger's entries by group, without logs."""
+        self.in_use: set[str] = set()
+        """Files that the last look found open, or left for later, and that a restart leaves as they are."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a save is under way."""
+        groups = self._pending.groups.values()
+        return any(self._now_s - one.changed_s <= saves.QUIET_S for one in groups)
+
+    def look(self, scripts: Scripts) -> Listing:
+        """Keep what is whole; returns what is on disk."""
+        ledger = self._ledger
+        # Before the scan: what happens during it says nothing of the files that it has missed.
+        self._scripts, self._stepped_ns, self._now_s = (
+            scripts,
+            self._writers.stepped_ns(),
+            time.monotonic(),
+        )
+        self._due_s = {key: at_s for key, at_s in self._due_s.items() if at_s > self._now_s}
+        self.in_use = set()
+        listing = self._scanner.scan()
+        groups, logs = self._changes(listing.files)
+        self._pending.retain(groups)
+        self._kept = defaultdict(dict)
+        for path, entry in ledger.entries.items() if groups else ():
+            if not self._is_log(path):
+                self._kept[names.group_of(path)][path] = entry
+        for group, files in groups.items():
+            self._pending.see(group, files, self._now_s)
+        for group in sorted(
+            groups, key=lambda one: max(s.modified_ns for s in groups[one].values())
+        ):
+            self._try(group, groups[group])
+        for path, stamp in logs.items():
+            self._try(path, {path: stamp})
+        self._forget_deleted(listing.files)
+        self._tidy(listing)
+        return listing
+
+    def _changes(self, files: Stamps) -> tuple[dict[str, Stamps], Stamps]:
+        """What is not as it was kept: saves by their groups, and logs."""
+        groups: dict[str, Stamps] = defaultdict(dict)
+        logs = {}
+        for path, stamp in files.items():
+            if self._ledger.settled.get(path) == stamp or path in self._pinned:
+                continue
+            if problem := trees.path_problem(path):
+                self._notices.say("name", f"{path!r} is not kept: it {problem}")
+                self.in_use.add(path)
+            elif self._is_log(path):
+                logs[path] = stamp
+            else:
+                groups[names.group_of(path)][path] = stamp
+        return groups, logs
+
+    def _try(self, group: str, files: Stamps) -> None:
+        if self._scripts is Scripts.RUNNING and group in self._due_s:
+            return
+        try:
+            if group in files and self._is_log(group):
+                self._keep_log(group)
+            else:
+                self._keep_save(group, files)
+        except (FileNotFoundError, NotADirectoryError):
+            pass  # the script was faster
+        except (OSError, UnicodeError) as error:
+            self._ledger.unkept |= files
+            self._due_s[group] = self._now_s + RETRY_S
+            self._notices.say(
+                "room",
+                f"{min(files)} is not kept, and would be lost with this node: {getattr(error, 'strerror', error)}. "
+                "Make room, or leave out with 'keep' what is not needed.",
+            )
+
+    # --- logs ---
+
+    def _is_log(self, path: str) -> bool:
+        return names.is_log(path) or path in self._ledger.logs
+
+    def _keep_log(self, path: str) -> None:
+        before = self._ledger.entries.get(path)
+        with Held(self._scanner.root / path) as file:
+            is_rewritten = before is not None and file.stamp.size_bytes < before.size_bytes
+            if is_rewritten and not self._is_new_log(path, file):
+                return
+            if self._scripts is Scripts.KILLED and file.stamp.size_bytes > LOG_BYTES_PER_S:
+                self.in_use.add(path)
+                return
+            self._shorter_since_s.pop(path, None)
+            self._check_count([path])
+            self._ledger.entries[path] = self._versions.add(path, file)
+            self._ledger.settled[path] = file.stamp
+            self._due_s[path] = self._now_s + max(
+                LOG_EVERY_S, file.stamp.size_bytes / LOG_BYTES_PER_S
+            )
+
+    def _is_new_log(self, path: str, file: Held) -> bool:
+        """Whether a log is shorter than it was because it was begun anew, not because a table is half rewritten."""
+        if self._scripts is Scripts.DONE or path.endswith((".log", "-wal")):
+            return True
+        if self._scripts is not Scripts.RUNNING:
+            return False
+        shorter_s = self._now_s - self._shorter_since_s.setdefault(path, self._now_s)
+        return (file.freeze() or shorter_s >= saves.PATIENCE_S) and self._writers.are_well()
+
+    def _acts_as_log(self, group: str, path: str, file: Held, *, is_open: bool) -> bool:
+        if (
+            file.link
+            or names.is_temporary(path)
+            or (names.is_state(path) and not path.endswith(".txt"))
+        ):
+            return False
+        if not is_open:
+            return group == path and has_more_lines(file, self._ledger.entries.get(path))
+        if path not in self._ledger.opened:
+            return file.is_appended_to()
+        known = self._pending.groups[group]
+        grows = known.changes >= saves.HABIT and self._now_s - known.began_s >= saves.QUIET_S
+        return (
+            grows
+            and group == path
+            and path not in self._ledger.closed
+            and is_lines(file.descriptor)
+        )
+
+    # --- saves ---
+
+    def _keep_save(self, group: str, listed: Stamps) -> None:
+        self._withdraw_presumed(group, listed)
+        with contextlib.ExitStack() as stack:
+            root = self._scanner.root
+            held = {
+                path: stack.enter_context(Held(root / path)) for path in islice(listed, MAX_HELD)
+            }
+            files, complete = {}, {}
+            for path in sorted(listed, key=lambda path: path in self._ledger.opened):
+                with self._opened(path, held) as file:
+                    is_open = not file.freeze(self._patience_s(group, path))
+                    if self._acts_as_log(group, path, file, is_open=is_open):
+                        self._ledger.logs.add(path)
+                        self._keep_log(path)
+                    elif is_open:
+                        self._ledger.opened.add(path)
+                        self.in_use.add(path)
+                    else:
+                        files[path], complete[path] = file.stamp, self._is_complete(path, file)
+            if not files or not self._were_closed(files, complete):
+                return
+            if not self.in_use.isdisjoint(listed) and not self._stays_open(group, files):
+                return
+            save = self._save_of(group, files, complete)
+            if self._is_over(group, save, as_listed=files.items() <= listed.items()):
+                self._copy(group, save, held)
+
+    def _opened(self, path: str, held: dict[str, Held]) -> contextlib.AbstractContextManager[Held]:
+        return (
+            contextlib.nullcontext(held[path]) if path in held else Held(self._scanner.root / path)
+        )
+
+    def _patience_s(self, group: str, path: str) -> float:
+        known = self._pending.groups[group]
+        is_busy = known.changes >= saves.HABIT and known.changed_s == self._now_s
+        return CATCH_S if is_busy and (names.is_state(path) or path in self._ledger.closed) else 0.0
+
+    def _stays_open(self, group: str, closed: Stamps) -> bool:
+        """Whether the open files of a group, such as a memory map, have nothing to do with the others."""
+        if self._scripts is Scripts.DONE:
+            return True
+        open_s = self._now_s - self._open_since_s.setdefault(group, self._now_s)
+        return (
+            open_s >= saves.PATIENCE_S
+            and not names.numbered(group[:-1])
+            and self._stepped(closed) is not False
+        )
+
+    def _is_complete(self, path: str, file: Held) -> bool | None:
+        if file.link or self._scripts is Scripts.DONE:
+            return True
+        ledger = self._ledger
+        complete = is_complete(path, file.descriptor, file.stamp.size_bytes)
+        is_new = not (path in ledger.settled or path in ledger.opened or names.is_state(path))
+        return True if complete is None and is_new and is_note(file) else complete
+
+    def _were_closed(self, files: Stamps, complete: dict[str, bool | None]) -> bool:
+        """Whether it was the script that closed these files, and not its death."""
+        ledger = self._ledger
+        if self._scripts is Scripts.RUNNING:
+            if not self._writers.are_well():
+                return False
+            ledger.closed |= files
+        return all(
+            complete[path] or stamp in (ledger.closed.get(path), ledger.renamed.get(path))
+            for path, stamp in files.items()
+        )
+
+    def _save_of(self, group: str, files: Stamps, complete: dict[str, bool | None]) -> Save:
+        checkpoint = names.checkpoint_of(group)
+        if checkpoint is None or self._kept[group]:
+            return Save(files, complete, list(self._kept[group].values()))
+        kept = (names.checkpoint_of(one) for one, entries in self._kept.items() if entries)
+        last = max(up_to(checkpoint, kept), default=None)
+        before = self._kept[f"{last.path}/"] if last else {}
+        inherited = any(path in self._ledger.base for path in before)
+        if inherited and self._ledger.node_rank > 0:  # most kinds of files are rank 0's alone
+            before = {}
+        return Save(files, complete, list(before.values()), checkpoint, inherited)
+
+    def _is_over(self, group: str, save: Save, *, as_listed: bool) -> bool:
+        ledger, files = self._ledger, save.files.items()
+        if (
+            self._scripts is Scripts.DONE
+            or files <= ledger.renamed.items()
+            or files <= ledger.unkept.items()
+        ):
+            return True
+        this = save.checkpoint
+        begun = map(names.checkpoint_of, self._pending.groups) if this else ()
+        since = Since(
+            quiet_s=self._now_s - self._pending.groups[group].changed_s if as_listed else 0.0,
+            stepped=self._stepped(save.files),
+            followed=any(
+                one and this and one.series == this.series and one > this for one in begun
+            ),
+            repeats=self._pending.repeats(group, save, self._now_s),
+        )
+        over = saves.is_over(save, since)
+        if over and this and not saves.is_over(save, Since(followed=since.followed)):
+            ledger.presumed.add(group)
+        return over
+
+    def _stepped(self, files: Stamps) -> bool | None:
+        last_ns = max(stamp.modified_ns for stamp in files.values())
+        return self._stepped_ns > last_ns if self._stepped_ns else None
+
+    def _withdraw_presumed(self, group: str, listed: Stamps) -> None:
+        """A checkpoint directory that gets other kinds of files was not whole after all."""
+        ledger = self._ledger
+        if group in ledger.presumed:
+            ledger.presumed.remove(group)
+            kept = self._kept[group]
+            if {*map(names.shape_of, listed)}.isdisjoint(map(names.shape_of, kept)):
+                for path in self._kept.pop(group):
+                    del ledger.entries[path]
+                    if stamp := ledger.settled.pop(path, None):
+                        listed[path] = ledger.closed[path] = stamp
+
+    def _copy(self, group: str, save: Save, held: dict[str, Held]) -> None:
+        """All files of a save, or none."""
+        self._check_count(save.files)
+        entries = {}
+        for path, stamp in save.files.items():
+            with self._opened(path, held) as file:
+                entries[path] = self._versions.add(path, file)
+                if file.stamp != stamp or file.has_changed():
+                    return
+        self._ledger.entries |= entries
+        self._ledger.settled |= save.files
+        self._kept[group] |= entries
+        self._pending.settle(group, save)
+        if save.checkpoint:
+            self._note_checkpoint(save.checkpoint, save.files)
+
+    def _check_count(self, paths: Collection[str]) -> None:
+        entries = self._ledger.entries
+        new = sum(path not in entries for path in paths)
+        limit = MAX_FILES if any(map(names.is_state, paths)) else MAX_FILES * 9 // 10
+        if new and len(entries) + new > limit:
+            raise OSError(errno.EDQUOT, f"the job has more than {limit:,} files")
+
+    def _note_checkpoint(self, checkpoint: names.Numbered, files: Stamps) -> None:
+        ledger = self._ledger
+        ledger.presumed &= {f"{checkpoint.path}/"}
+        if ledger.node_count > 1:
+            until_s = ledger.series_began_s.setdefault(checkpoint.series, self._now_s) + ANNOUNCED_S
+            if saves.is_by_rank(files, {one.rank for one in self._writers.records()}):
+                ledger.sharded[checkpoint.path] = until_s
+
+    # --- what is gone ---
+
+    def _forget_deleted(self, files: Stamps) -> None:
+        entries = self._ledger.entries
+        self._gone_s = {
+            path: self._gone_s.get(path, self._now_s) for path in entries.keys() - files.keys()
+        }
+        gone = set(self._gone_s)
+        if gone and self._scripts is not Scripts.DONE:
+            present = [entry for path, entry in entries.items() if path in files]
+            gone = saves.replaced((entries[path] for path in gone), present)
+            if not any(group.endswith("/") for group in self._pending.groups):
+                gone |= {
+                    path
+                    for path, at_s in self._gone_s.items()
+                    if self._now_s - at_s >= saves.QUIET_S
+                }
+            gone -= saves.still_needed(gone, self._ledger.needed)
+        for path in gone:
+            del entries[path]
+            self._ledger.settled.pop(path, None)
+
+    def _tidy(self, listing: Listing) -> None:
+        """Drop what is known of versions that are kept or gone, and note which checkpoint directories are under way."""
+        ledger, files = self._ledger, listing.files
+        for known in (ledger.closed, ledger.renamed, ledger.unkept):
+            for path in [
+                one
+                for one in known
+                if one not in files or ledger.settled.get(one) in (known[one], files[one])
+            ]:
+                del known[path]
+        ledger.opened = {
+            path
+            for path in ledger.opened
+            if path in files and ledger.settled.get(path) != files[path]
+        }
+        ledger.logs &= files.keys()
+        busy = set(map(names.group_of, self.in_use))
+        self._open_since_s = {
+            group: at_s for group, at_s in self._open_since_s.items() if group in busy
+        }
+        if self._scripts is Scripts.RUNNING:
+            ledger.sharded = {
+                path: until_s for path, until_s in ledger.sharded.items() if until_s > self._now_s
+            }
+        begun = {
+            names.checkpoint_of(group) for group in self._pending.groups if not self._kept[group]
+        }
+        ledger.unfinished = tuple(one.path for one in sorted(filter(None, begun)))

@@ -1,0 +1,82 @@
+"""What a node knows of a working directory. It is on disk, so that any worker goes on where another one died.
+
+Neither it nor the files that it describes are synced. So it counts only until the machine restarts, and not in a copy of the data
+directory; then the node begins with what was committed.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.folder.layout import RunDirectory
+from distroml.runtime.folder.saves import Stamps
+from distroml.runtime.folder.union import Entries
+
+
+class Ledger(Struct, kw_only=True):
+    """Changed only by who holds the directory's lock."""
+
+    home: str
+    generation: int = 0
+    """Whose scripts work in the directory."""
+    scripts: int = 0
+    """How many of them; 0 once what they left was judged."""
+    saved: bool = False
+    """Whether they found something to resume from."""
+    since: int = 0
+    """This and the next two are as in ``KeptFolder`` and its part."""
+    node_count: int = 1
+    node_rank: int = 0
+    base: Entries = {}
+    """What all nodes began with."""
+    entries: Entries = {}
+    """The last whole version of each file that scripts wrote."""
+    settled: Stamps = {}
+    """The files on disk that are those versions, or shipped code."""
+    closed: Stamps = {}
+    """Newer versions that a script has finished."""
+    renamed: Stamps = {}
+    """Those that came with a whole directory."""
+    opened: set[str] = set()
+    """Files that were being written when they were last seen."""
+    unkept: Stamps = {}
+    """Whole versions for which there was no room."""
+    logs: set[str] = set()
+    """Files that turned out to be logs."""
+    presumed: set[str] = set()
+    """Checkpoint directories that count as whole although no earlier one says what belongs in them."""
+    needed: list[str] = []
+    """Of each series, the newest checkpoint directory that each other node has committed."""
+    unfinished: tuple[str, ...] = ()
+    sharded: dict[str, float] = {}
+    """As in ``FolderPart``, each with the monotonic seconds until which that holds."""
+    series_began_s: dict[str, float] = {}
+
+
+_decoder = msgspec.msgpack.Decoder(Ledger)
+
+
+def load(run: RunDirectory) -> Ledger:
+    """An empty one where there is none that counts."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    home = f"{boot} {run.lock.stat().st_ctime_ns}"
+    try:
+        ledger = _decoder.decode(run.ledger.read_bytes())
+    except (FileNotFoundError, *UNDECODABLE):
+        return Ledger(home=home)
+    return ledger if ledger.home == home else Ledger(home=home)
+
+
+def store(run: RunDirectory, data: bytes) -> None:
+    """Replace it, at once, by an encoded one."""
+    following = run.ledger.with_suffix(".next")
+    with following.open("wb") as file:
+        # Or else ext4 writes the contents out before it renames.
+        os.posix_fallocate(file.fileno(), 0, len(data))
+        file.write(data)
+    following.replace(run.ledger)

@@ -1,0 +1,210 @@
+"""Whether a script has finished a save, or stands between two of its files. Pure.
+
+No script says so. What tells is the save before it, which had the same files in the same order, and that training has gone on.
+In doubt a save is not over: going back to the one before costs some steps, and resuming from half of one costs the run.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from distroml.runtime.folder.names import (
+    Numbered,
+    checkpoint_of,
+    holds_state,
+    is_piece,
+    is_state,
+    is_temporary,
+    numbered,
+    numbers_in,
+    shape_of,
+)
+from distroml.trees import Entry
+
+QUIET_S = 2.0
+"""A save against which nothing speaks is over after so long, where no steps are counted."""
+PATIENCE_S = 60.0
+"""After so long it is over although no step has followed."""
+DOUBT_S = 1800.0
+"""And although it is unlike the one before. Longer than a script that hangs in the middle of it is left alone."""
+HABIT = 3
+"""What a script has done so often in a row is how it saves now."""
+TOGETHER_S = 2.0
+SLOW_BYTES_PER_S = 50e6
+"""Files belong to one save where no more lies between them than ``TOGETHER_S`` and the time to write the second."""
+MAX_AHEAD = 16
+"""Deleted checkpoint directories that a node holds on to for one that lags behind."""
+SHRUNK = 0.9
+STEADY_BYTES = 1024
+"""Files from this size on are expected to stay about as large from save to save."""
+
+
+class Stamp(NamedTuple):
+    """What tells one version of a file from another without reading it."""
+
+    inode: int
+    size_bytes: int
+    modified_ns: int
+    mode: int
+
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.mode)
+
+
+Stamps = dict[str, Stamp]
+"""By path."""
+
+
+class Save(NamedTuple):
+    """The changed files of one group, all of them closed by the script."""
+
+    files: Stamps
+    complete: Mapping[str, bool | None]
+    """What the format of each says; None: nothing."""
+    before: Collection[Entry] = ()
+    """The save before: the group as it was kept, or for a new checkpoint directory the last one of its series."""
+    checkpoint: Numbered | None = None
+    """The directory, if it is new."""
+    inherited: bool = False
+    """``before`` has the files of all nodes, not only of this one."""
+
+
+class Since(NamedTuple):
+    """What has happened since the last file of a save was written."""
+
+    quiet_s: float = 0.0
+    stepped: bool | None = None
+    """Whether all ranks of the node have made a step; None: theirs are not counted."""
+    followed: bool = False
+    """The next checkpoint directory was begun."""
+    repeats: int = 0
+    """How many saves in a row have looked like this one."""
+
+
+def is_over(save: Save, since: Since) -> bool:
+    """Whether these files are all that the script is going to write this time."""
+    quiet = since.quiet_s >= QUIET_S
+    if all(map(is_temporary, save.files)):
+        return quiet and since.stepped is not False
+    if since.repeats >= HABIT or since.quiet_s >= DOUBT_S:
+        return True
+    if doubt(save):
+        if save.checkpoint:  # which may be written in the background, while steps go on
+            return quiet and bool(since.stepped or since.followed)
+        return bool(since.stepped) or (since.stepped is None and since.quiet_s >= PATIENCE_S)
+    if not _is_first(save, counted=since.stepped is not None):
+        return True
+    waited = quiet if since.stepped is None else since.quiet_s >= PATIENCE_S
+    return bool(since.stepped) or since.followed or waited
+
+
+def doubt(save: Save) -> str:
+    """The file that is cut short, or yet to be written; empty where the save is like the one before."""
+    ordered = sorted(save.before, key=lambda entry: entry.modified_ns)
+    by_name = {_name(entry.path): entry for entry in ordered}
+    by_shape = {shape_of(_name(entry.path)): entry for entry in ordered}
+    former = {}
+    for path, stamp in save.files.items():
+        if entry := by_name.get(_name(path)) or by_shape.get(shape_of(_name(path))):
+            former[path] = entry
+        complete = save.complete[path]
+        if complete is False or (complete is None and entry and _has_shrunk(entry, stamp)):
+            return path
+    if save.checkpoint is None:
+        return _left_behind(save.files, former, ordered)
+    present = _shapes(save.files)
+    lacking = _shapes(entry.path for entry in ordered) - present
+    return next((shape for shape in lacking if not (save.inherited and shape in present)), "")
+
+
+def replaced(gone: Iterable[Entry], present: Collection[Entry]) -> set[str]:
+    """Of files that a script has deleted, those that no restart will miss: it may delete a save before it writes the next."""
+    newest: dict[str, int] = {}
+    for entry in present:
+        shape = shape_of(entry.path)
+        newest[shape] = max(newest.get(shape, 0), entry.modified_ns)
+    moved = {(entry.blob, entry.modified_ns) for entry in present}
+    return {
+        entry.path
+        for entry in gone
+        if not is_state(entry.path)
+        or newest.get(shape_of(entry.path), 0) > entry.modified_ns
+        or (entry.blob, entry.modified_ns) in moved
+    }
+
+
+def still_needed(gone: Collection[str], newest_elsewhere: Iterable[str]) -> set[str]:
+    """Of deleted files, those of the newest checkpoint directories of which a slower node has committed its part."""
+    deleted = {checkpoint_of(path) for path in gone}
+    needed: set[Numbered] = set()
+    for theirs in filter(None, map(numbered, newest_elsewhere)):
+        later = sorted(
+            one for one in deleted if one and one.series == theirs.series and one >= theirs
+        )
+        needed.update(later[:1], later[-MAX_AHEAD:])
+    return {path for path in gone if checkpoint_of(path) in needed}
+
+
+def is_by_rank(paths: Iterable[str], ranks: set[int]) -> bool:
+    """Whether a checkpoint directory has one file for each of these ranks, so that other ranks will have theirs."""
+    found: dict[tuple[str, int], set[int]] = {}
+    for name in map(_name, paths):
+        for place, number in enumerate(numbers_in(name)):
+            found.setdefault((shape_of(name), place), set()).add(number)
+    return ranks in found.values()
+
+
+def _is_first(save: Save, *, counted: bool) -> bool:
+    """Whether more files may follow, and no earlier save says which."""
+    if save.checkpoint:
+        return not save.before or len(save.files) < len(save.before)
+    return not save.before and any(
+        is_state(path) and is_piece(path) and (counted or holds_state(path.rpartition("/")[0]))
+        for path in save.files
+    )
+
+
+def _left_behind(files: Stamps, former: Mapping[str, Entry], before: Iterable[Entry]) -> str:
+    """A file that came with the one that was written last, the time before, and has not this time."""
+    last = max(files, key=lambda path: files[path].modified_ns)
+    if (then := former.get(last)) is None:
+        return ""
+    written = {
+        shape_of(path): stamp.modified_ns
+        for path, stamp in sorted(files.items(), key=lambda one: one[1].modified_ns)
+    }
+    for entry in before:
+        after_s = (entry.modified_ns - then.modified_ns) / 1e9
+        if abs(after_s) > TOGETHER_S + entry.size_bytes / SLOW_BYTES_PER_S:
+            continue
+        shape = shape_of(entry.path)
+        if shape == shape_of(last):  # another rank's, where files are rewritten
+            behind = then.path == last and entry.path not in files
+        elif shape in written:
+            behind = after_s > 0 and written[shape] < files[last].modified_ns
+        else:
+            behind = after_s >= 0
+        if behind:
+            return entry.path
+    # What is new and older than a rewritten file was the end of the first save, and this is the middle of the second.
+    return next((path for path in files if path not in former), "")
+
+
+def _has_shrunk(before: Entry, now: Stamp) -> bool:
+    if before.size_bytes < STEADY_BYTES or not is_state(before.path):
+        return now.size_bytes == 0 < before.size_bytes
+    return now.size_bytes < SHRUNK * before.size_bytes
+
+
+def _name(path: str) -> str:
+    """The same for a file in each directory of a series."""
+    checkpoint = checkpoint_of(path)
+    return path.removeprefix(checkpoint.path) if checkpoint else path
+
+
+def _shapes(paths: Iterable[str]) -> Counter[str]:
+    return Counter(shape_of(_name(path)) for path in paths)

@@ -1,0 +1,82 @@
+"""Lists the files of a working directory that are to be kept."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from pathspec import PathSpec
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.folder.names import CACHED_PATHS, CACHES
+from distroml.runtime.folder.saves import Stamp, Stamps
+
+
+class Listing(NamedTuple):
+    """Relative paths."""
+
+    files: Stamps
+    directories: list[str]
+
+
+class Scanner:
+    """Of the patterns in ``keep`` the last one that matches counts; where the first is an exception, it is one from ``*``.
+
+    Raises:
+        InvalidSpec: one is no pattern.
+    """
+
+    def __init__(self, root: Path, keep: Sequence[str]) -> None:
+        self.root = root
+        lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
+        try:
+            self._patterns = PathSpec.from_lines("gitignore", lines)
+        except ValueError as error:
+            raise InvalidSpec(f"keep: {error}; write it as in .gitignore.", field="keep") from None
+        self.keeps = functools.lru_cache(CACHED_PATHS)(self._patterns.match_file)
+
+    def enters(self, directory: str) -> bool:
+        """Whether something in a directory may be kept."""
+        if directory.rpartition("/")[2] in CACHES:
+            return False
+        for pattern in reversed(self._patterns.patterns):
+            if pattern.include or pattern.match_file(f"{directory}/"):
+                return bool(pattern.include)
+        return False
+
+    def scan(self, below: str = "") -> Listing:
+        """Files and links; no link is followed, and what vanishes meanwhile is left out."""
+        found = Listing({}, [below])
+        for directory in found.directories:
+            prefix = f"{directory}/" if directory else ""
+            with (
+                contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError),
+                os.scandir(f"{self.root}/{directory}") as entries,
+            ):
+                for entry in entries:
+                    path = prefix + entry.name
+                    if entry.is_dir(follow_symlinks=False):
+                        if self.enters(path):
+                            found.directories.append(path)
+                    elif (
+                        (entry.is_symlink() or entry.is_file())
+                        and self.keeps(path)
+                        and (stamp := self.stamp(path))
+                    ):
+                        found.files[path] = stamp
+        return found
+
+    def stamp(self, path: str) -> Stamp | None:
+        """None where nothing is there."""
+        try:
+            return stamp_of(os.lstat(f"{self.root}/{path}"))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+
+def stamp_of(status: os.stat_result) -> Stamp:
+    return Stamp(status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode)

@@ -1,0 +1,189 @@
+"""The working directory of a run, as each of its workers uses it: prepare, watch, and then pause or finish."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from collections.abc import Callable
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.console import say
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.meetings import LARGEST_VALUE, BarrierTimeout
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.folder.code import shipped
+from distroml.runtime.folder.keeper import Scripts
+from distroml.runtime.folder.layout import Check, locked
+from distroml.runtime.folder.ledger import load
+from distroml.runtime.folder.restoring import Restorer
+from distroml.runtime.folder.site import Site
+from distroml.runtime.folder.watching import RETRY_S, Watch
+from distroml.runtime.folder.writers import OwnWriter, Status, Writers
+
+CHECK_S = 0.1
+FINISH_ATTEMPTS = 10
+FAILED_S = 3.0
+"""How long the news of a failure waits for the files that may explain it."""
+
+
+class Folder:
+    """The workers of a node share the directory; the first of them prepares it, and the last one finishes it.
+
+    Raises:
+        InvalidSpec: ``keep`` has something that is no pattern.
+    """
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
+        self._site = Site(plan, link)
+        self._join: Join | None = None
+        self._watch: Watch | None = None
+        self.path = self._site.run.files
+        self.code: frozenset[str] = frozenset()
+        """Paths of the shipped files."""
+        self.saved = False
+        """Whether earlier scripts have left something to resume from; the same for all ranks."""
+
+    def prepare(self, join: Join, check: Check) -> None:
+        """Return when the directories of all ranks have the code, and the same whole version of all that scripts wrote.
+
+        For every rank of the generation, once no script of an earlier one writes on its node.
+
+        Raises:
+            NotMet: the generation is over.
+            StoreError: code or files cannot be brought here.
+            OSError: they cannot be written.
+        """
+        self.pause()
+        site, self._join, self._watch = self._site, join, None
+        if not self.code:
+            site.code = shipped(site.plan, site.link, check)
+            self.code = frozenset(site.code)
+        if join.local_rank == 0:
+            with self._turn(check):
+                restorer = Restorer(site, join, check)
+                restorer.judge()
+                if join.node_count > 1:
+                    self._agree(restorer, check)
+                elif not restorer.go_on_alone():
+                    restorer.take_union(restorer.commit())
+        elif join.node_count > 1:
+            self._agree(None, check)
+        if join.node_count == 1 < join.world_size:
+            self._meet(check, ready=0)
+        self.saved = load(site.run).saved
+
+    def watch(self, join: Join, pid: int, steps: Callable[[], int] = lambda: 0) -> None:
+        """Keep what is written from now on, in the background.
+
+        Args:
+            pid: of this worker's script.
+            steps: grows with each step that it makes, without delay.
+        """
+        if self._watch is not None:
+            self._watch.stop()
+        writer = OwnWriter(self._site.run.writers, join, pid, steps)
+        self._watch = Watch(self._site, join.generation, writer)
+
+    def pause(self) -> None:
+        """The script has died or is about to be killed: a file that is closed from now on may be half written."""
+        self._end_watch(Status.INTERRUPTED)
+
+    def finish(self, check: Check, *, whole: bool = True) -> None:
+        """The script has ended for good. For the last one of the node this returns when its files are committed.
+
+        Where they cannot be, the job's log says so and the directory stays.
+
+        Args:
+            whole: it ended by itself and well, so that no file of its is half written.
+        """
+        self._end_watch(Status.DONE if whole else Status.STOPPED)
+        site, join = self._site, self._join
+        if join is None:
+            return
+        writers = Writers(site.run.writers, join.generation, join.local_world_size)
+        if not writers.have_reached(Status.STOPPED):
+            return
+        scripts = Scripts.DONE if writers.have_reached(Status.DONE) else Scripts.ENDED
+        for _ in range(FINISH_ATTEMPTS):
+            try:
+                if self._commit(join, scripts, check):
+                    return
+                break
+            except (DistroMLError, OSError) as error:
+                site.say_uncommitted(error)
+            time.sleep(RETRY_S)
+            check()
+        with contextlib.suppress(OSError):
+            site.run.only_copy.touch()
+        say(
+            f"distroml: not all files could be kept. They stay in {self.path} on node '{site.plan.node}' until the job is removed."
+        )
+
+    def leave_failed(self) -> None:
+        """The script has failed, and the job may end with that: commit what is whole, if that does not take long."""
+        self.pause()
+        ends_s = time.monotonic() + FAILED_S
+
+        def check() -> None:
+            if time.monotonic() >= ends_s:
+                raise TimeoutError
+
+        if self._join is not None:
+            with contextlib.suppress(DistroMLError, OSError):
+                self._commit(self._join, Scripts.ENDED, check)
+
+    def _end_watch(self, status: Status) -> None:
+        if self._watch is not None:
+            self._watch.writer.become(status)
+            self._watch.stop()
+
+    def _turn(self, check: Check) -> contextlib.AbstractContextManager[None]:
+        """The lock, which a worker that only watches gives up when it is asked to."""
+        run = self._site.run
+
+        def ask() -> None:
+            check()
+            with contextlib.suppress(OSError):
+                run.wanted.touch()
+
+        return locked(run.lock, ask)
+
+    def _commit(self, join: Join, scripts: Scripts, check: Check) -> bool:
+        """Look once more and commit; whether there was room for all that is whole."""
+        site = self._site
+        with self._turn(check):
+            ledger = load(site.run)
+            if ledger.generation != join.generation or not ledger.scripts:
+                return True  # it is the next generation's by now
+            site.keeper(ledger).look(scripts)
+            site.store(ledger)
+            offer = site.publisher.offer(ledger)
+        site.publisher.publish(offer, join.generation, check)
+        return not ledger.unkept
+
+    def _agree(self, restorer: Restorer | None, check: Check) -> None:
+        """All nodes commit, and then all take what was committed; again where a late commit came between two of them."""
+        (index,) = self._meet(check, committed=restorer.commit() if restorer else 0)
+        for attempt in itertools.count():
+            taken = restorer.take_union(index) if restorer else None
+            # A barrier gives the largest value, so the smallest is asked for by its negative.
+            values = {
+                f"newest-{attempt}": taken or 0,
+                f"oldest-{attempt}": -LARGEST_VALUE if taken is None else -taken,
+            }
+            index, oldest = self._meet(check, **values)
+            if index == -oldest:
+                return
+
+    def _meet(self, check: Check, **values: int) -> list[int]:
+        """Wait for all ranks at these barriers, however long they take: the coordinator decides what is too long."""
+        meetings = self._site.link.meetings
+        for name, value in values.items():
+            meetings.arrive(f"folder-{name}", value)
+        largest: list[int] = []
+        while left := list(values)[len(largest) :]:
+            check()
+            with contextlib.suppress(BarrierTimeout):
+                largest.append(meetings.wait(f"folder-{left[0]}", CHECK_S))
+        return largest
