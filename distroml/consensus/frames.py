@@ -54,6 +54,7 @@ class Channel(enum.IntEnum):
     STORE = 4
     BARRIER = 5
     COPIES = 6
+    BLOBS = 7
 
 
 class Lane(enum.IntEnum):
@@ -70,6 +71,7 @@ LANE_OF: Final[dict[int, Lane]] = {
     Channel.STORE: Lane.BULK,
     Channel.BARRIER: Lane.CONTROL,
     Channel.COPIES: Lane.BULK,
+    Channel.BLOBS: Lane.BULK,
 }
 
 

@@ -23,7 +23,7 @@ from distroml.http import limits, openapi, problems
 from distroml.http.crowd import refusal
 from distroml.http.guards import Authenticate, check_origin
 from distroml.http.limits import Gate, Read
-from distroml.http.routes import checkpoints, cluster, job_records, jobs, ops, upgrade
+from distroml.http.routes import checkpoints, cluster, code, files, job_records, jobs, ops, upgrade
 from distroml.http.services import Services
 from distroml.http.table import Call, Route
 from distroml.http.telemetry import Telemetry
@@ -39,6 +39,8 @@ ROUTES: tuple[Route, ...] = (
     *jobs.ROUTES,
     *job_records.ROUTES,
     *checkpoints.ROUTES,
+    *code.ROUTES,
+    *files.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
     *ops.ROUTES,
@@ -112,11 +114,11 @@ class HttpServer:
         methods: dict[str, list[str]] = {}
         for route in ROUTES:
             handler = self._handler(route)
-            resource = app.router.add_resource(route.path, name=None)
+            resource = app.router.add_resource(route.pattern, name=None)
             served = ["GET", "HEAD"] if route.method == "GET" and route.head else [route.method]
             for method in served:
                 resource.add_route(method, handler, expect_handler=_expect)
-            methods.setdefault(route.path, []).extend(served)
+            methods.setdefault(route.pattern, []).extend(served)
         for path, served in methods.items():
             app.router.add_route("OPTIONS", path, _options(sorted({*served, "OPTIONS"})))
         return app

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
@@ -30,6 +30,7 @@ from distroml.text import json_text
 from distroml.text.decoding import Unreadable, decode
 
 JSON_TYPE = "application/json"
+BYTES_TYPE = "application/octet-stream"
 _JSON_TYPES = re.compile(r".*[/+]json|application/x-www-form-urlencoded")
 """Types that count as JSON. The last is what curl -d, wget and others send if they are told none. A form on a web page of
 another origin can send it too: ``guards`` refuses that."""
@@ -57,6 +58,8 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     body_max_bytes: int = 1024 * 1024
     body_timeout_s: float = 10.0
     """A body must have arrived within this."""
+    upload_pause_s: float = 30.0
+    """An upload of code takes as long as it needs, but must not stand still for this long."""
     write_timeout_s: float = 10.0
     """How long a write waits for the log before the answer is 503 or 504."""
     requests_max: int = 256
@@ -223,19 +226,50 @@ async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
     _check_media(request)
     announced = request.content_length
     if announced is not None and announced > settings.body_max_bytes:
-        raise _too_large(settings)
+        raise _too_large(settings.body_max_bytes)
     has_arrived = request.content.is_eof()  # then there is nothing to wait for, and no timer to pay
     try:
         async with asyncio.timeout(None if has_arrived else settings.body_timeout_s):
             return _plain(await request.read())
     except web.HTTPRequestEntityTooLarge:
-        raise _too_large(settings) from None
+        raise _too_large(settings.body_max_bytes) from None
     except TimeoutError:
         raise web.HTTPRequestTimeout(
             text=f"The body did not arrive within {settings.body_timeout_s:g} s."
         ) from None
     except (web.RequestPayloadError, ValueError) as error:
         raise InvalidRequest(f"The body cannot be read: {error}.") from None
+
+
+async def read_large_body(request: web.Request, settings: HttpSettings, most_bytes: int) -> bytes:
+    """A JSON body that a program wrote, as it came; it may take as long as ``body_chunks`` allows."""
+    _check_media(request)
+    if (request.content_length or 0) > most_bytes:
+        raise _too_large(most_bytes)
+    body = bytearray()
+    async for chunk in body_chunks(request, settings):
+        body += chunk
+        if len(body) > most_bytes:
+            raise _too_large(most_bytes)
+    return bytes(body)
+
+
+async def body_chunks(request: web.Request, settings: HttpSettings) -> AsyncIterator[bytes]:
+    """A body as it comes, for as long as it does not pause for ``upload_pause_s``; the reader limits its size."""
+    _check_coding(request)
+    while True:
+        try:
+            async with asyncio.timeout(settings.upload_pause_s):
+                chunk = await request.content.readany()
+        except TimeoutError:
+            raise web.HTTPRequestTimeout(
+                text=f"Nothing of the body arrived for {settings.upload_pause_s:g} s."
+            ) from None
+        except web.RequestPayloadError as error:
+            raise InvalidRequest(f"The body cannot be read: {error}.") from None
+        if not chunk:
+            return
+        yield chunk
 
 
 async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
@@ -272,13 +306,17 @@ def _plain(body: bytes) -> bytes:
     return text.encode() or body
 
 
-def _check_media(request: web.Request) -> None:
+def _check_coding(request: web.Request) -> None:
     coding = request.headers.get("Content-Encoding", "identity").strip().lower()
     if coding != "identity":
         raise UnsupportedMedia(
             f"Content-Encoding '{coding[:40]}' is not supported; send the body uncompressed.",
             field="Content-Encoding",
         )
+
+
+def _check_media(request: web.Request) -> None:
+    _check_coding(request)
     if "Content-Type" not in request.headers:
         return
     charset = (request.charset or "utf-8").lower()
@@ -294,10 +332,10 @@ def _check_media(request: web.Request) -> None:
         )
 
 
-def _too_large(settings: HttpSettings) -> BodyTooLarge:
+def _too_large(most_bytes: int) -> BodyTooLarge:
     return BodyTooLarge(
-        f"The body is larger than {settings.body_max_bytes} bytes, the limit of this endpoint.",
-        limit_bytes=settings.body_max_bytes,
+        f"The body is larger than {most_bytes} bytes, the limit of this endpoint.",
+        limit_bytes=most_bytes,
     )
 
 

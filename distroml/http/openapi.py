@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from distroml.http.limits import JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
+from distroml.http.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
 from distroml.http.messages import MESSAGES
 from distroml.http.problems import PROBLEM_TYPE, Problem
 from distroml.http.refusals import Refusal, refusals
@@ -32,10 +32,12 @@ Every node answers alike; a write sent to any of them goes through the replicate
 - Streams end with a message of type `end`. Each message that could be missed has a `cursor`, with which the stream
   can be resumed at any node. A reader that does not keep up is closed with code 1013 and may resume.
 """
+_BYTES = {BYTES_TYPE: {"schema": {"type": "string", "format": "binary"}}}
 _PATH_PARAMETERS = {
     "job_id": {"type": "string", "pattern": JOB_ID_PATTERN.replace(r"\Z", "$")},
     "slug": {"type": "string"},
     "name": {"type": "string"},
+    "path": {"type": "string"},
     "step": {"type": "integer", "minimum": 0},
 }
 
@@ -100,6 +102,8 @@ def _operation(
             "required": route.body_required,
             "content": {JSON_TYPE: {"schema": schema_of[_key(route.body)]}},
         }
+    elif route.takes_bytes:
+        operation["requestBody"] = {"required": True, "content": _BYTES}
     return operation
 
 
@@ -151,9 +155,8 @@ def _answer(answer: Answer, schema_of: dict[str, Any]) -> dict[str, Any]:
     elif answer.content_type == "text/event-stream":
         schema = {"$ref": _REF.format(name="StreamMessage")}
         shown["content"] = {answer.content_type: {"schema": schema}}
-    elif answer.content_type == "application/octet-stream":
-        schema = {"type": "string", "format": "binary"}
-        shown["content"] = {answer.content_type: {"schema": schema}}
+    elif answer.content_type == BYTES_TYPE:
+        shown["content"] = _BYTES
     elif answer.content_type != JSON_TYPE:
         shown["content"] = {answer.content_type: {"schema": {"type": "string"}}}
     if answer.headers:

@@ -7,7 +7,7 @@ store; tests implement it in memory. Everything here is called in the event loop
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,11 +19,13 @@ from distroml.consensus.state import ClusterState
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.tally import Tally
-from distroml.model import Checkpoint
+from distroml.model import Checkpoint, Job
 from distroml.reports import NodeReport
+from distroml.runtime.blobs.uploads import Upload
 from distroml.runtime.checkpoint.examination import FileCheck, Survey
 from distroml.runtime.checkpoint.manifest import Manifest
 from distroml.runtime.history.newest import Newest
+from distroml.trees import Entry, Tree
 
 
 class RaftView(Protocol):
@@ -172,6 +174,21 @@ class CheckpointFiles(Protocol):
     ) -> AbstractAsyncContextManager[Path]: ...
 
 
+class Uploads(Protocol):
+    """Code on its way into the cluster; see ``distroml.runtime.blobs.uploads``."""
+
+    async def offer(self, encoded: bytes) -> Upload: ...
+    async def receive(self, name: str, chunks: AsyncIterator[bytes]) -> Upload: ...
+    async def secure(self, name: str, replicas: int | None = None) -> None: ...
+
+
+class JobFiles(Protocol):
+    """What scripts have written, on whichever node or store it is. Raises ``FilesAway`` and ``FilesLost``."""
+
+    async def tree(self, job: Job) -> Tree: ...
+    def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]: ...
+
+
 class Services(Protocol):
     """One node, as the HTTP layer sees it."""
 
@@ -187,6 +204,10 @@ class Services(Protocol):
     def history(self) -> History: ...
     @property
     def files(self) -> CheckpointFiles: ...
+    @property
+    def uploads(self) -> Uploads: ...
+    @property
+    def job_files(self) -> JobFiles: ...
     @property
     def tally(self) -> Tally: ...
     def state(self) -> ClusterState:

@@ -77,6 +77,8 @@ class Route(Struct, frozen=True, kw_only=True):
     """Struct of the JSON request body."""
     body_required: bool = True
     """False: none is as good as an empty object."""
+    takes_bytes: bool = False
+    """The body is a stream of bytes, not JSON."""
     write: bool = False
     """Takes an Idempotency-Key and needs the log."""
     proposes: bool = False
@@ -87,6 +89,11 @@ class Route(Struct, frozen=True, kw_only=True):
     """Counts against ``requests_max``; probes and streams do not."""
     head: bool = True
     """A GET also answers HEAD."""
+
+    @property
+    def pattern(self) -> str:
+        """The path for the router: that of a file has slashes in it, and any other character."""
+        return self.path.replace("{path}", r"{path:[\s\S]+}")
 
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:

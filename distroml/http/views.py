@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 
 from distroml.http.services import ObservedNode
 from distroml.model import ASSIGNED, WAITING, Cause, Generation, Incident, Job, JobStatus, Member
-from distroml.reports import StepTiming, WorkerFact
+from distroml.reports import Standby, StepTiming, WorkerFact
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 
@@ -47,7 +47,12 @@ class WorkerView(Struct, frozen=True, kw_only=True):
 
     rank: int
     node: str
-    pid: int | None
+    pid: Annotated[
+        int | None,
+        Meta(
+            description="of the process that trains; of a script job the script's, null while none runs"
+        ),
+    ]
     phase: Annotated[
         str, Meta(description="a WorkerPhase, or PENDING: assigned and not yet reported")
     ]
@@ -57,6 +62,12 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     ] = None
     timing: Annotated[
         StepTiming | None, Meta(description="where its time goes; null until it has trained")
+    ] = None
+    worker_pid: Annotated[
+        int | None, Meta(description="of the process that starts a script; else the same as pid")
+    ] = None
+    standby: Annotated[
+        Standby | None, Meta(description="what takes over from a script; null where nothing does")
     ] = None
 
 
@@ -341,11 +352,13 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
             WorkerView(
                 rank=member.rank,
                 node=member.node,
-                pid=fact.pid if fact else None,
+                pid=(fact.program_pid if job.spec.script else fact.pid) if fact else None,
                 phase=fact.phase.value if fact else PENDING,
                 step=fact.step if fact else generation.resume_step,
                 worker=fact.worker if fact else None,
                 timing=fact.timing if fact else None,
+                worker_pid=fact.pid if fact else None,
+                standby=fact.standby if fact else None,
             )
         )
     return views

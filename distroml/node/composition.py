@@ -51,6 +51,7 @@ from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from distroml.runtime.agent.supervisor import Supervisor
 from distroml.runtime.agent.worker_output import HistorySink
+from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.coordinator.collecting import Collector
 from distroml.runtime.coordinator.log_clock import LogClock
@@ -58,6 +59,7 @@ from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.coordinator.report_relay import ReportRelay
 from distroml.runtime.coordinator.worker_versions import must_reserve
+from distroml.runtime.folder.service import FolderService
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.replicas.copies import Copies
@@ -157,6 +159,28 @@ class Node:
             landed=lambda path: self.collector.landed(path),
             leaving=lambda: self.stopping,
         )
+        local = SupervisorSettings(
+            node=config.name,
+            incarnation=incarnation,
+            host=config.host,
+            data_dir=config.data_dir,
+            store_dir=config.store_dir,
+            stores=config.stores,
+            secrets_dir=config.secrets_dir,
+            worker_threads=settings.worker_threads,
+        )
+        stores = Stores(self.copies.store, config.stores)
+        self.blobs = Blobs(
+            node=config.name,
+            voters=frozenset(config.voters),
+            directory=local.blob_dir,
+            links=self.links,
+            stores=stores,
+            state=lambda: self.replica.state,
+            neighbours=self.copies.neighbours,
+            leads=lambda: self.raft.is_leader,
+            confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
+        )
         self.doors = Doors(
             node=config.name,
             incarnation=incarnation,
@@ -165,21 +189,19 @@ class Node:
             changed=self._local_change,
         )
         self.supervisor = Supervisor(
-            SupervisorSettings(
-                node=config.name,
-                incarnation=incarnation,
-                host=config.host,
-                data_dir=config.data_dir,
-                store_dir=config.store_dir,
-                stores=config.stores,
-                worker_threads=settings.worker_threads,
-            ),
+            local,
             sink=HistorySink(metrics=self.writer.take_metrics, logs=self.writer.take_logs),
             current=lambda: self.registration.done,
             changed=self._local_change,
             arrived=self.barriers.arrive,
             rank_host=lambda: self.doors.host,
             copies=self.copies.for_workers,
+            folders=FolderService(
+                self.blobs,
+                state=lambda: self.replica.state,
+                current=lambda: self.registration.done,
+                propose=self.proposer.propose,
+            ),
         )
         self.reporter = Reporter(
             node=config.name,
@@ -202,7 +224,6 @@ class Node:
             took=self._take_own_report,
             interval_s=settings.report_interval_ms / 1000,
         )
-        stores = Stores(self.copies.store, config.stores)
         self.coordinator = Coordinator(
             node=config.name,
             raft=self.raft,
@@ -247,6 +268,7 @@ class Node:
                 collector=self.collector,
                 files=self.files,
                 copies=self.copies,
+                blobs=self.blobs,
                 reporter=self.reporter,
                 barriers=self.barriers,
                 comparison=self.comparison,
@@ -315,6 +337,8 @@ class Node:
         stack.push_async_callback(self.raft.stop)
         self.copies.start()
         stack.push_async_callback(self.copies.stop)
+        self.blobs.start()
+        stack.push_async_callback(self.blobs.stop)
         with address_errors("http", self.config.http):
             await self.http.start(self.config.http.host, self.config.http.port)
         stack.push_async_callback(self.http.stop)
@@ -351,6 +375,8 @@ class Node:
             self.coordinator.task,
             self.collector.task,
             self.copies.upkeep.task,
+            self.blobs.upkeep.task,
+            *self.blobs.collector.tasks,
             *self.supervisor.tasks,
         )
         return {task for task in tasks if task is not None}
@@ -396,6 +422,7 @@ class Node:
         self.coordinator.kick()
         self.barriers.on_applied()
         self.copies.for_workers.on_applied()
+        self.blobs.on_applied(outcome.job_id)
         if superseded := self.registration.superseded():
             self._break(superseded)
         if self.registration.done and entry is None:

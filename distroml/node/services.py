@@ -30,9 +30,12 @@ from distroml.http.services import Counter
 from distroml.http.tally import Tally
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.history_view import HistoryView
+from distroml.node.job_files import JobFiles
 from distroml.runtime.agent.barrier_wire import BarrierWire
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.blobs.uploads import Uploads
 from distroml.runtime.coordinator.collecting import Collector
 from distroml.runtime.coordinator.loop import Coordinator
 from distroml.runtime.coordinator.observations import Observations, ObservedNode
@@ -61,6 +64,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     collector: Collector
     files: CheckpointFiles
     copies: Copies
+    blobs: Blobs
     reporter: Reporter
     barriers: BarrierWire
     comparison: Comparison
@@ -78,6 +82,8 @@ class NodeServices:
         self.tally = Tally(self.state, self.caught_up)
         self.history = HistoryView(parts.history, parts.replicator.caught_up)
         self.files = parts.files
+        self.uploads = Uploads(parts.blobs)
+        self.job_files = JobFiles(parts.blobs)
         settings = HttpSettings(allowed_hosts=parts.config.allowed_hosts)
         self.settings = fitting(settings, open_files.limit())
         self.version = __version__
@@ -247,6 +253,7 @@ class NodeServices:
             parts.copies.upkeep.lost,
             "Files of committed checkpoints that no node had when the leader looked last.",
         )
+        yield from _blob_counters(parts.blobs)
         yield _counter(
             "cluster_level",
             parts.replica.state.level,
@@ -285,6 +292,29 @@ class NodeServices:
             parts.proposer.forwarded_unreadable,
             "Entries of other nodes that this leader could not read, perhaps of a newer version, and refused.",
         )
+
+
+def _blob_counters(blobs: Blobs) -> Iterable[Counter]:
+    for direction in ("sent", "received"):
+        yield _counter(
+            "blob_copy_bytes_total",
+            blobs.exchange.counts[f"{direction}_bytes"],
+            "Bytes of code and of scripts' files that went to other nodes or came from them.",
+            {"direction": direction},
+        )
+    yield _counter(
+        "blobs_deleted_total", blobs.collector.deleted, "Blobs that no job needed any more."
+    )
+    yield _counter(
+        "tree_copies_missing",
+        blobs.upkeep.lacking,
+        "Copies that code and folders lack, as the leader saw last; 0 on other nodes.",
+    )
+    yield _counter(
+        "trees_lost",
+        blobs.upkeep.lost,
+        "Code and folders with a file that no node had when the leader looked last.",
+    )
 
 
 def _nobody_took_over(target: str | None, voters: Sequence[str]) -> str:

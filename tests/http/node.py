@@ -161,6 +161,8 @@ class MemoryNode:
         self.replica.listen(self.tally.applied)
         self.files: Any = None
         """What a test gives it that looks at files of checkpoints."""
+        self.uploads: Any = None
+        self.job_files: Any = None
         self.raft_view = Raft(leader=name)
         self.reports: dict[str, Observed] = {}
         self.barriers = 0

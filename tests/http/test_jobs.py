@@ -268,6 +268,8 @@ async def test_job_shape_while_running_and_after(api: Api) -> None:
             "step": 40,
             "worker": 0,
             "timing": None,
+            "worker_pid": 1000 + rank,
+            "standby": None,
         }
         for rank in (0, 1)
     ]

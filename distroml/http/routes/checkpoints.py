@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from itertools import groupby
 from typing import Annotated, Literal
@@ -31,6 +31,7 @@ from distroml.errors import (
 from distroml.http import checkpoint_views as views
 from distroml.http import limits
 from distroml.http import views as job_views
+from distroml.http.attachments import attachment, send
 from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
@@ -43,7 +44,6 @@ from distroml.store_urls import parse_store
 
 IMPORT_BATCH_BYTES = 16 * 1024
 """Checkpoints of one log entry, encoded."""
-EXPORT_TYPE = "application/octet-stream"
 EXPORT_CHUNK_BYTES = 1024 * 1024
 MAX_POINTS = 10_000
 """Values of a metric that are looked through for those of checkpoints."""
@@ -118,33 +118,16 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
         call.services.files.export(one, everything=query.all) as path,
     ):
         with path.open("rb") as file:
-            response = web.StreamResponse(
-                headers={
-                    "Content-Type": EXPORT_TYPE,
-                    "Content-Disposition": f'attachment; filename="{_file_name(job, one)}"',
-                }
-            )
-            response.content_length = path.stat().st_size
+            response = attachment(_file_name(job, one), path.stat().st_size)
             await response.prepare(call.request)
             while chunk := await asyncio.to_thread(file.read, EXPORT_CHUNK_BYTES):
-                await _sent(call, response.write(chunk))
+                await send(call, response, chunk)
             await response.write_eof()
     return response
 
 
 def _file_name(job: Job, one: Checkpoint) -> str:
     return f"{job.job_id}-step-{one.step}.safetensors"
-
-
-async def _sent(call: Call, sent: Awaitable[None]) -> None:
-    """A reader that stands still does not keep a whole export on this node's disk."""
-    try:
-        async with asyncio.timeout(call.settings.stream_send_timeout_s):
-            await sent
-    except TimeoutError:
-        if call.request.transport is not None:
-            call.request.transport.abort()
-        raise ConnectionResetError("the reader of an export stood still") from None
 
 
 async def verify(call: Call, query: Query) -> web.StreamResponse:
@@ -354,7 +337,7 @@ ROUTES = (
         tag="checkpoints",
         handler=export,
         query=ExportQuery,
-        answers=(Answer(200, "The file", content_type=EXPORT_TYPE),),
+        answers=(Answer(200, "The file", content_type=limits.BYTES_TYPE),),
         errors=(Conflict, *_STORE_ERRORS),
         head=False,
     ),

@@ -22,11 +22,14 @@ from distroml import levels
 from distroml.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering, SubmitJob
 from distroml.consensus.state import ClusterState
 from distroml.errors import (
+    CodeMissing,
     Conflict,
     InvalidRequest,
     InvalidSpec,
+    InvalidTree,
     NotBuilt,
     NotFound,
+    StoreError,
 )
 from distroml.http import limits, views
 from distroml.http.limits import Query, Read
@@ -91,6 +94,8 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
         run_id=f"run-{secrets.token_hex(8)}",
         spec=named,
     )
+    if spec.code is not None and not levels.refusal(call.services.state().level, command):
+        await call.services.uploads.secure(spec.code, spec.checkpointing.replicas)
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
     if unknown and outcome.error == InvalidSpec.slug:
         raise InvalidSpec(unknown, field="init_from.job")
@@ -298,7 +303,7 @@ ROUTES = (
         body=JobSpec,
         write=True,
         answers=(Answer(201, "The job as queued", views.JobView, headers=("Location",)),),
-        errors=(InvalidSpec, NotBuilt, NotFound),
+        errors=(InvalidSpec, CodeMissing, InvalidTree, NotBuilt, NotFound, StoreError),
     ),
     Route(
         method="GET",

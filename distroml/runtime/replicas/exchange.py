@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import ClassVar, Generic, Protocol, TypeVar
+
+from msgspec import Struct
 
 from distroml.consensus.frames import Channel
 from distroml.errors import DistroMLError
 from distroml.runtime.replicas import wire
 from distroml.runtime.replicas.wire import (
     MAX_PROBLEM_CHARS,
-    Answer,
     Doubt,
     Failed,
     File,
@@ -28,9 +30,9 @@ from distroml.runtime.replicas.wire import (
     Kept,
     List,
     Listing,
-    Message,
     Part,
     Read,
+    Request,
     Working,
 )
 
@@ -42,9 +44,13 @@ STALLED_S = 20.0
 """Time within which an answer must come, or bytes must reach a node that fetches a copy."""
 MAX_ANSWERING = 256
 """Most questions, of all peers together, that are being answered at a time."""
+UNANSWERED = 0
+"""Stands for the number of a message whose sender waits for nothing; no question has it."""
 
 _log = logging.getLogger(__name__)
-_A = TypeVar("_A", Holds, Part, Kept, Listing)
+_A = TypeVar("_A", bound=Struct)
+_Q = TypeVar("_Q")
+_S = TypeVar("_S")
 
 
 class NotAnswered(DistroMLError):
@@ -73,27 +79,31 @@ class Answers(Protocol):
 @dataclass(slots=True)
 class _Asked:
     peer: str
-    answer: asyncio.Future[Answer]
+    answer: asyncio.Future[Struct]
     heard_s: float
     got_on_s: float
     come_bytes: int = 0
 
 
-class Exchange:
-    """One node's end of the exchange."""
+class Questions(ABC, Generic[_Q, _S]):
+    """One node's end of a channel, whatever is asked on it: questions ``_Q``, which an ``_S`` answers."""
+
+    _channel: ClassVar[Channel]
+    _fetching: ClassVar[type[Struct]]
+    """The question that gets on as long as bytes reach the node that answers it."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._answers: Answers | None = None
+        self._answers: _S | None = None
         self._asked: dict[int, _Asked] = {}
         self._next = 1
         self._answering: set[asyncio.Task[None]] = set()
         self.counts = {"sent_bytes": 0, "received_bytes": 0, "malformed": 0, "refused": 0}
 
-    def start(self, answers: Answers) -> None:
+    def start(self, answers: _S) -> None:
         """Answer from now on."""
         self._answers = answers
-        self._links.subscribe(Channel.COPIES, self._on_body)
+        self._links.subscribe(self._channel, self._on_body)
         self._links.on_link(self._on_link)
 
     async def stop(self) -> None:
@@ -109,7 +119,105 @@ class Exchange:
         """Peers that can be asked now."""
         return self._links.connected_peers()
 
+    @abstractmethod
+    def _take(self, peer: str, body: bytes) -> None:
+        """Pass a frame on to ``_take_question`` or ``_take_answer``; raises ``ValueError`` where it is neither."""
+
+    @abstractmethod
+    async def _answer(self, question: _Q, answers: _S) -> Struct | None: ...
+
     # --- asking ------------------------------------------------------------------------------------------------
+
+    async def _ask(self, peer: str, question: Callable[[int], Struct], kind: type[_A]) -> _A:
+        loop = asyncio.get_running_loop()
+        number, self._next = self._next, self._next + 1
+        asked = _Asked(peer, loop.create_future(), loop.time(), loop.time())
+        self._asked[number] = asked
+        try:
+            if not self._send(peer, question(number)):
+                raise NotAnswered(f"Node '{peer}' cannot be reached.")
+            answer = await self._await(asked)
+        finally:
+            del self._asked[number]
+        if isinstance(answer, Failed):
+            raise NotAnswered(f"Node '{peer}': {answer.problem}")
+        if not isinstance(answer, kind):
+            raise NotAnswered(f"Node '{peer}' gave an unexpected answer.")
+        return answer
+
+    async def _await(self, asked: _Asked) -> Struct:
+        loop = asyncio.get_running_loop()
+        while True:
+            until_s = min(asked.heard_s + ANSWER_S, asked.got_on_s + STALLED_S)
+            done, _ = await asyncio.wait([asked.answer], timeout=max(0.0, until_s - loop.time()))
+            if done:
+                return asked.answer.result()
+            if loop.time() >= asked.heard_s + ANSWER_S:
+                raise NotAnswered(f"Node '{asked.peer}' has not answered for {ANSWER_S:g} s.")
+            if loop.time() >= asked.got_on_s + STALLED_S:
+                raise NotAnswered(f"Node '{asked.peer}' has made no progress for {STALLED_S:g} s.")
+
+    def _send(self, peer: str, message: Struct) -> bool:
+        return self._links.send(peer, self._channel, wire.encode(message))
+
+    # --- what comes --------------------------------------------------------------------------------------------
+
+    def _on_link(self, peer: str, up: bool) -> None:
+        for asked in self._asked.values() if not up else ():
+            if asked.peer == peer and not asked.answer.done():
+                gone = NotAnswered(f"The connection with node '{peer}' broke.")
+                asked.answer.set_exception(gone)
+
+    def _on_body(self, peer: str, body: bytes) -> None:
+        try:
+            self._take(peer, body)
+        except ValueError as error:
+            self.counts["malformed"] += 1
+            _log.warning("copies: a message of %s is refused: %s", peer, error)
+
+    def _take_answer(self, peer: str, number: int, answer: Struct) -> None:
+        asked = self._asked.get(number)
+        if asked is None or asked.peer != peer or asked.answer.done():
+            return  # late, or not for us
+        if isinstance(answer, Working):
+            asked.heard_s = asyncio.get_running_loop().time()
+            if answer.come_bytes > asked.come_bytes:
+                asked.come_bytes, asked.got_on_s = answer.come_bytes, asked.heard_s
+        else:
+            asked.answer.set_result(answer)
+
+    def _take_question(self, peer: str, number: int, question: _Q) -> None:
+        if self._answers is None or len(self._answering) >= MAX_ANSWERING:
+            self.counts["refused"] += 1
+            if number != UNANSWERED:
+                self._send(peer, Failed(number, "it is busy with others' copies"))
+            return
+        task = asyncio.create_task(self._respond(peer, number, question, self._answers))
+        self._answering.add(task)
+        task.add_done_callback(self._answering.discard)
+
+    async def _respond(self, peer: str, number: int, question: _Q, answers: _S) -> None:
+        work = asyncio.ensure_future(self._answer(question, answers))
+        try:
+            while not (await asyncio.wait([work], timeout=WORKING_S))[0]:
+                fetches = isinstance(question, self._fetching)
+                self._send(peer, Working(number, self.counts["received_bytes"] if fetches else 0))
+            answer = work.result()
+        except DistroMLError as error:
+            answer = Failed(number, error.detail[:MAX_PROBLEM_CHARS])
+        except Exception as error:
+            _log.exception("copies: a question of %s could not be answered", peer)
+            answer = Failed(number, f"{type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS])
+        finally:
+            work.cancel()
+        if answer is not None:
+            self._send(peer, answer)
+
+
+class Exchange(Questions[Request | Doubt, Answers]):
+    """One node's end of the exchange about files of checkpoints."""
+
+    _channel, _fetching = Channel.COPIES, Keep
 
     async def holds(self, peer: str, files: tuple[File, ...]) -> tuple[int, ...]:
         """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for what it has not.
@@ -141,114 +249,28 @@ class Exchange:
         """Have a peer look at its copy."""
         self._send(peer, Doubt(file))
 
-    async def _ask(self, peer: str, question: Callable[[int], Message], kind: type[_A]) -> _A:
-        loop = asyncio.get_running_loop()
-        number, self._next = self._next, self._next + 1
-        asked = _Asked(peer, loop.create_future(), loop.time(), loop.time())
-        self._asked[number] = asked
-        try:
-            if not self._send(peer, question(number)):
-                raise NotAnswered(f"Node '{peer}' cannot be reached.")
-            answer = await self._await(asked)
-        finally:
-            del self._asked[number]
-        if isinstance(answer, Failed):
-            raise NotAnswered(f"Node '{peer}': {answer.problem}")
-        if not isinstance(answer, kind):
-            raise NotAnswered(f"Node '{peer}' gave an unexpected answer.")
-        return answer
-
-    async def _await(self, asked: _Asked) -> Answer:
-        loop = asyncio.get_running_loop()
-        while True:
-            until_s = min(asked.heard_s + ANSWER_S, asked.got_on_s + STALLED_S)
-            done, _ = await asyncio.wait([asked.answer], timeout=max(0.0, until_s - loop.time()))
-            if done:
-                return asked.answer.result()
-            if loop.time() >= asked.heard_s + ANSWER_S:
-                raise NotAnswered(f"Node '{asked.peer}' has not answered for {ANSWER_S:g} s.")
-            if loop.time() >= asked.got_on_s + STALLED_S:
-                raise NotAnswered(f"Node '{asked.peer}' has made no progress for {STALLED_S:g} s.")
-
-    def _send(self, peer: str, message: Message) -> bool:
-        sent = self._links.send(peer, Channel.COPIES, wire.encode(message))
-        if sent and isinstance(message, Part):
-            self.counts["sent_bytes"] += len(message.data)
-        return sent
-
-    # --- what comes --------------------------------------------------------------------------------------------
-
-    def _on_link(self, peer: str, up: bool) -> None:
-        for asked in self._asked.values() if not up else ():
-            if asked.peer == peer and not asked.answer.done():
-                gone = NotAnswered(f"The connection with node '{peer}' broke.")
-                asked.answer.set_exception(gone)
-
-    def _on_body(self, peer: str, body: bytes) -> None:
-        try:
-            message = wire.decode(body)
-        except ValueError as error:
-            self.counts["malformed"] += 1
-            _log.warning("copies: a message of %s is refused: %s", peer, error)
-            return
-        if isinstance(message, Have | Read | Keep | List | Doubt):
-            self._take_question(peer, message)
+    def _take(self, peer: str, body: bytes) -> None:
+        message = wire.decode(body)
+        if isinstance(message, Doubt):
+            self._take_question(peer, UNANSWERED, message)
+        elif isinstance(message, Request):
+            self._take_question(peer, message.number, message)
         else:
-            self._take_answer(peer, message)
+            self._take_answer(peer, message.number, message)
 
-    def _take_answer(self, peer: str, answer: Answer) -> None:
-        asked = self._asked.get(answer.number)
-        if asked is None or asked.peer != peer or asked.answer.done():
-            return  # late, or not for us
-        if isinstance(answer, Working):
-            asked.heard_s = asyncio.get_running_loop().time()
-            if answer.come_bytes > asked.come_bytes:
-                asked.come_bytes, asked.got_on_s = answer.come_bytes, asked.heard_s
-        else:
-            asked.answer.set_result(answer)
-
-    def _take_question(self, peer: str, question: Have | Read | Keep | List | Doubt) -> None:
-        if self._answers is None or len(self._answering) >= MAX_ANSWERING:
-            self.counts["refused"] += 1
-            if not isinstance(question, Doubt):
-                self._send(peer, Failed(question.number, "it is busy with others' copies"))
-            return
-        task = asyncio.create_task(self._respond(peer, question, self._answers))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
-
-    async def _respond(
-        self, peer: str, question: Have | Read | Keep | List | Doubt, answers: Answers
-    ) -> None:
-        if isinstance(question, Doubt):
-            await answers.doubt(question.file)
-            return
-        work = asyncio.ensure_future(_answer(question, answers))
-        try:
-            while not (await asyncio.wait([work], timeout=WORKING_S))[0]:
-                come_bytes = self.counts["received_bytes"] if isinstance(question, Keep) else 0
-                self._send(peer, Working(question.number, come_bytes))
-            answer = work.result()
-        except DistroMLError as error:
-            answer = Failed(question.number, error.detail[:MAX_PROBLEM_CHARS])
-        except Exception as error:
-            _log.exception("copies: a question of %s could not be answered", peer)
-            answer = Failed(question.number, f"{type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS])
-        finally:
-            work.cancel()
-        self._send(peer, answer)
-
-
-async def _answer(question: Have | Read | Keep | List, answers: Answers) -> Answer:
-    number = question.number
-    match question:
-        case Have(files=files):
-            return Holds(number, await answers.holds(files))
-        case Read(path=path, offset=offset, length=length):
-            data, size_bytes = await answers.part(path, offset, length)
-            return Part(number, data, size_bytes)
-        case Keep(file=file, sources=sources):
-            await answers.keep(file, sources)
-            return Kept(number)
-        case List(directory=directory, after=after):
-            return Listing(number, await answers.listing(directory, after))
+    async def _answer(self, question: Request | Doubt, answers: Answers) -> Struct | None:
+        match question:
+            case Have(number, files):
+                return Holds(number, await answers.holds(files))
+            case Read(number, path, offset, length):
+                data, size_bytes = await answers.part(path, offset, length)
+                self.counts["sent_bytes"] += len(data)
+                return Part(number, data, size_bytes)
+            case Keep(number, file, sources):
+                await answers.keep(file, sources)
+                return Kept(number)
+            case List(number, directory, after):
+                return Listing(number, await answers.listing(directory, after))
+            case Doubt(file):
+                await answers.doubt(file)
+                return None

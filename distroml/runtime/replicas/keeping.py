@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from msgspec import Struct
 
@@ -37,6 +37,11 @@ class Neighbours(Struct, frozen=True):
     may_have: frozenset[str] = frozenset()
     """Those that may have something, whether or not they can be asked now."""
 
+    def copies(self, replicas: int | None) -> int:
+        """How many of them are to have what this node writes for a job with these ``checkpointing.replicas``."""
+        wanted = placement.wanted(replicas, 1 + len(self.others))
+        return max(wanted - 1, min(1, len(self.others)) if self.must_share else 0)
+
 
 class Keeper:
     """Has copies made.
@@ -64,50 +69,84 @@ class Keeper:
 
     def copies_for(self, job_id: str) -> int:
         """How many other nodes are to have what this one writes for a job."""
-        near = self._neighbours()
-        copies = placement.wanted(self._replicas(job_id), 1 + len(near.others))
-        return max(copies - 1, min(1, len(near.others)) if near.must_share else 0)
+        return self._neighbours().copies(self._replicas(job_id))
 
     async def keep(self, file: File, job_id: str) -> list[str]:
         """Returns once enough nodes have a durable copy of a file that is durable here, or no more can be had: which.
 
         Never raises for what others do: one copy is better than no checkpoint, and is told.
         """
-        held: list[str] = []
-        asking = _Asking(asyncio.get_running_loop().time)
-        while (lack := self.copies_for(job_id) - len(held)) > 0:
-            there = self._neighbours().others - set(held)
-            ready = asking.ready(there & set(self._exchange.connected()))
-            if not ready:
-                if not asking.worth_waiting(there):
-                    break
-                await asyncio.sleep(LOOK_S)
-                continue
-            asked = placement.order(file.path, ready)[:lack]
-            outcomes = await asyncio.gather(*(self._ask(node, file) for node in asked))
-            for node, problem in zip(asked, outcomes, strict=True):
-                if problem:
-                    asking.refused(node, problem)
-                else:
-                    held.append(node)
-        self.counts["kept"] += len(held)
-        if lack > 0:
-            self.counts["lacking"] += lack
-            why = "; ".join(asking.problems.values()) or "no other node can be reached"
-            _log.warning(
-                "job %s: %s is on %d node%s, %d fewer than wanted: %s",
-                job_id, file.path, 1 + len(held), "s" if held else "", lack, why,
-            )  # fmt: skip
-        return held
+        placed = await place(
+            file.path,
+            copies=lambda: self.copies_for(job_id),
+            others=lambda: self._neighbours().others,
+            connected=self._exchange.connected,
+            ask=lambda node: self._exchange.keep(node, file, (self._node,)),
+        )
+        self.counts["kept"] += len(placed.held)
+        self.counts["refused"] += placed.refusals
+        self.counts["lacking"] += placed.lacking
+        if placed.lacking:
+            _log.warning("job %s: %s %s", job_id, file.path, placed.shortfall)
+        return placed.held
 
-    async def _ask(self, node: str, file: File) -> str:
-        try:
-            await self._exchange.keep(node, file, (self._node,))
-        except NotAnswered as error:
-            self.counts["refused"] += 1
-            _log.info("copies: %s", error)
-            return error.detail
-        return ""
+
+class Placed(Struct, frozen=True):
+    """What came of asking other nodes for copies."""
+
+    held: list[str]
+    lacking: int
+    refusals: int
+    why: str
+    """Why copies are lacking, if they are."""
+
+    @property
+    def shortfall(self) -> str:
+        nodes = f"{1 + len(self.held)} nodes" if self.held else "1 node"
+        return f"is on {nodes}, {self.lacking} fewer than wanted: {self.why}"
+
+
+async def place(
+    key: str,
+    *,
+    copies: Callable[[], int],
+    others: Callable[[], frozenset[str]],
+    connected: Callable[[], Iterable[str]],
+    ask: Callable[[str], Awaitable[None]],
+) -> Placed:
+    """Ask ``others``, in the order of ``key``, until there are enough ``copies`` or no more can be had.
+
+    Args:
+        ask: returns once that node has a durable copy; raises ``NotAnswered``.
+    """
+    held: list[str] = []
+    asking = _Asking(asyncio.get_running_loop().time)
+    while (lack := copies() - len(held)) > 0:
+        there = others() - set(held)
+        ready = asking.ready(there & set(connected()))
+        if not ready:
+            if not asking.worth_waiting(there):
+                break
+            await asyncio.sleep(LOOK_S)
+            continue
+        asked = placement.order(key, ready)[:lack]
+        outcomes = await asyncio.gather(*(_problem_of(ask, node) for node in asked))
+        for node, problem in zip(asked, outcomes, strict=True):
+            if problem:
+                asking.refused(node, problem)
+            else:
+                held.append(node)
+    why = "; ".join(asking.problems.values()) or "no other node can be reached"
+    return Placed(held, max(0, lack), asking.refusals, why)
+
+
+async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
+    try:
+        await ask(node)
+    except NotAnswered as error:
+        _log.info("copies: %s", error)
+        return error.detail
+    return ""
 
 
 class _Asking:
@@ -121,6 +160,7 @@ class _Asking:
         self._last_s: dict[str, float] = {}
         self.problems: dict[str, str] = {}
         """Why nodes refused, when they last did."""
+        self.refusals = 0
 
     def ready(self, nodes: Iterable[str]) -> list[str]:
         """Those to ask now."""
@@ -142,3 +182,4 @@ class _Asking:
         self._last_s[node] = now_s = self._monotonic()
         self._first_s.setdefault(node, now_s)
         self.problems[node] = problem
+        self.refusals += 1

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 
@@ -40,10 +42,13 @@ RECHECK_S = 120.0
 """The same of one that lacks none, while no node comes or goes: disks lose files too."""
 
 _log = logging.getLogger(__name__)
+_Item = TypeVar("_Item")
+_Kept = tuple[Checkpoint, int | None]
+"""A checkpoint, with the copies that its job wants."""
 
 
-class _Look(Struct, frozen=True):
-    """What was seen when a checkpoint was last looked at."""
+class Look(Struct, frozen=True):
+    """What was seen when an item was last looked at."""
 
     nodes: Mapping[str, Node]
     """Nodes that could be asked then, as the log knew them."""
@@ -53,46 +58,36 @@ class _Look(Struct, frozen=True):
     again_s: float
 
 
-class Upkeep:
-    """Looks after the copies for as long as the node runs, and does something only while it leads.
+class Rounds(ABC, Generic[_Item]):
+    """When the copies of what are looked at. Goes on for as long as the node runs, and does something only while it leads.
 
     Args:
-        voters: nodes that all others have links with.
+        reachable: this node, and those that it can ask now.
         monotonic: seconds of a clock that only goes forward.
     """
 
     def __init__(
         self,
-        node: str,
-        voters: frozenset[str],
-        *,
-        own: OwnCopies,
-        exchange: Exchange,
-        fetcher: Fetcher,
-        bringer: Bringer,
+        reachable: Callable[[], set[str]],
         state: Callable[[], ClusterState],
         leads: Callable[[], bool],
         monotonic: Callable[[], float],
     ) -> None:
-        self._node, self._voters = node, voters
-        self._own, self._exchange = own, exchange
-        self._fetcher, self._bringer = fetcher, bringer
+        self._reachable = reachable
         self._state, self._leads, self._monotonic = state, leads, monotonic
-        self._places = asyncio.Semaphore(COPIES_AT_ONCE)
-        self._looks: dict[str, _Look] = {}
-        """By directory."""
+        self._looks: dict[str, Look] = {}
         self._absences = _Absences()
         self.task: asyncio.Task[None] | None = None
         self.counts = {"restored": 0, "failed": 0}
 
     @property
     def lacking(self) -> int:
-        """Copies that committed checkpoints lack, as this leader saw last; 0 elsewhere."""
+        """Copies that are lacking, as this leader saw last; 0 elsewhere."""
         return sum(look.lacking for look in self._looks.values())
 
     @property
     def lost(self) -> int:
-        """Files of committed checkpoints that no node had, as this leader saw last; 0 elsewhere."""
+        """Files that no node had, as this leader saw last; 0 elsewhere."""
         return sum(look.lost for look in self._looks.values())
 
     def start(self) -> None:
@@ -114,32 +109,67 @@ class Upkeep:
                 _log.exception("copies could not be looked after")
 
     async def round(self) -> None:
-        """Look at the checkpoints that are due, as many as fit."""
+        """Look at the items that are due, as many as fit."""
         if not self._leads():
             self._looks.clear()
             self._absences.clear()
             return
         now_s, state = self._monotonic(), self._state()
-        listed = {one.directory: (one, replicas) for one, replicas in _listed(state)}
+        listed = self._items(state)
         self._looks = {name: look for name, look in self._looks.items() if name in listed}
-        reachable = {self._node, *self._exchange.connected()}
+        reachable = self._reachable()
         if self._absences.wait(state.nodes, reachable, now_s):
             return
         nodes = {name: node for name, node in state.nodes.items() if name in reachable}
         due = [name for name in listed if self._is_due(name, nodes, now_s)]
         for name in due[:CHECKPOINTS_PER_ROUND]:
             if self._leads():
-                checkpoint, replicas = listed[name]
-                self._looks[name] = await self._look_after(checkpoint, replicas, nodes)
+                self._looks[name] = await self._look_after(listed[name], nodes)
 
-    def _is_due(self, directory: str, nodes: Mapping[str, Node], now_s: float) -> bool:
-        look = self._looks.get(directory)
+    def _is_due(self, name: str, nodes: Mapping[str, Node], now_s: float) -> bool:
+        look = self._looks.get(name)
         return look is None or look.nodes != nodes or now_s >= look.again_s
 
-    async def _look_after(
-        self, checkpoint: Checkpoint, replicas: int | None, nodes: Mapping[str, Node]
-    ) -> _Look:
+    @abstractmethod
+    def _items(self, state: ClusterState) -> Mapping[str, _Item]:
+        """What is to have copies, by a name of its own."""
+
+    @abstractmethod
+    async def _look_after(self, item: _Item, nodes: Mapping[str, Node]) -> Look:
         """Find what too few nodes have, and have it copied."""
+
+
+class Upkeep(Rounds[_Kept]):
+    """Looks after the copies of checkpoints.
+
+    Args:
+        voters: nodes that all others have links with.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        voters: frozenset[str],
+        *,
+        own: OwnCopies,
+        exchange: Exchange,
+        fetcher: Fetcher,
+        bringer: Bringer,
+        state: Callable[[], ClusterState],
+        leads: Callable[[], bool],
+        monotonic: Callable[[], float],
+    ) -> None:
+        super().__init__(lambda: {node, *exchange.connected()}, state, leads, monotonic)
+        self._node, self._voters = node, voters
+        self._own, self._exchange = own, exchange
+        self._fetcher, self._bringer = fetcher, bringer
+        self._places = asyncio.Semaphore(COPIES_AT_ONCE)
+
+    def _items(self, state: ClusterState) -> dict[str, _Kept]:
+        return {one.directory: (one, replicas) for one, replicas in _listed(state)}
+
+    async def _look_after(self, item: _Kept, nodes: Mapping[str, Node]) -> Look:
+        checkpoint, replicas = item
         lacking = lost = 0
         try:
             held_by = await self._holders(checkpoint)
@@ -159,7 +189,7 @@ class Upkeep:
             making += [self._make(checkpoint, file, one) for one in repairs]
         lacking -= sum(await asyncio.gather(*making))
         pause_s = RETRY_S if lacking or lost else RECHECK_S * random.uniform(0.75, 1.25)
-        return _Look(nodes, lacking, lost, self._monotonic() + pause_s)
+        return Look(nodes, lacking, lost, self._monotonic() + pause_s)
 
     async def _holders(self, checkpoint: Checkpoint) -> dict[File, set[str]]:
         manifest = await self._bringer.manifest(checkpoint, patience_s=0.0)
@@ -192,7 +222,7 @@ class Upkeep:
             return True
 
 
-def _listed(state: ClusterState) -> Iterator[tuple[Checkpoint, int | None]]:
+def _listed(state: ClusterState) -> Iterator[_Kept]:
     """Checkpoints whose files are needed and kept by the nodes, with the copies that their jobs want."""
     for job in state.jobs.values():
         begun = [job.initial] if job.initial is not None and not job.terminal else []

@@ -145,7 +145,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
-def encode(message: Message) -> bytes:
+def encode(message: Struct) -> bytes:
     """The body of a frame."""
     return _encoder.encode(message)
 

@@ -1,0 +1,110 @@
+"""What the API shows of the files that a script wrote: a tree in, JSON shapes out. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from distroml.errors import NotFound
+from distroml.http.views import Timestamp, timestamp
+from distroml.trees import Entry, Tree
+
+MAX_LINKS = 40
+"""Followed in one path, as by Linux."""
+
+
+class JobFile(Struct, frozen=True, kw_only=True):
+    """A file, a link or an empty directory."""
+
+    path: str
+    type: Literal["file", "link", "directory"]
+    size_bytes: int
+    modified_at: Timestamp | None
+    executable: bool
+    blake3: Annotated[str | None, Meta(description="of a file's contents")]
+    link: Annotated[str | None, Meta(description="where a link points")]
+
+
+class JobFileList(Struct, frozen=True, kw_only=True):
+    """A page of what is kept of a job's working directory, by path."""
+
+    job_id: str
+    files: list[JobFile]
+    total_files: Annotated[int, Meta(description="on all pages")]
+    size_bytes: Annotated[int, Meta(description="of all pages")]
+    next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+
+
+def file_list(job_id: str, tree: Tree, *, path: str, after: str, limit: int) -> JobFileList:
+    """What is at or below ``path``, from behind the path ``after``."""
+    found = _below(tree, "/".join(_parts(path)))
+    rest = [entry for entry in found if entry.path > after]
+    return JobFileList(
+        job_id=job_id,
+        files=[_view(entry) for entry in rest[:limit]],
+        total_files=len(found),
+        size_bytes=sum(entry.size_bytes for entry in found),
+        next_cursor=rest[limit - 1].path if len(rest) > limit else None,
+    )
+
+
+def file_at(job_id: str, tree: Tree, path: str) -> Entry:
+    """The file that a path leads to, through links that stay in the tree.
+
+    Raises:
+        NotFound: says what is there instead.
+    """
+    entries = {entry.path: entry for entry in tree.entries}
+    resolved = _resolved(entries, path)
+    if resolved is None:
+        problem = "leads out of the job's folder, or in a circle"
+    elif resolved in entries and entries[resolved].blob:
+        return entries[resolved]
+    else:
+        problem = "is a directory" if _below(tree, resolved) else "is not among the job's files"
+    raise NotFound(
+        f"{path[:200]!r} {problem}; 'distroml files {job_id}' or GET /api/jobs/{job_id}/files lists them.",
+        field="path",
+    )
+
+
+def _resolved(entries: dict[str, Entry], path: str) -> str | None:
+    done: list[str] = []
+    left, links = _parts(path), 0
+    while left:
+        part = left.pop(0)
+        entry = entries.get("/".join([*done, part]))
+        if entry is not None and entry.link:
+            links += 1
+            if links > MAX_LINKS or entry.link.startswith("/"):
+                return None
+            left[:0] = _parts(entry.link)
+        elif part != "..":
+            done.append(part)
+        elif done:
+            done.pop()
+        else:
+            return None
+    return "/".join(done)
+
+
+def _parts(path: str) -> list[str]:
+    return [part for part in path.split("/") if part not in ("", ".")]
+
+
+def _below(tree: Tree, path: str) -> list[Entry]:
+    inside = f"{path}/" if path else ""
+    return [one for one in tree.entries if one.path == path or one.path.startswith(inside)]
+
+
+def _view(entry: Entry) -> JobFile:
+    return JobFile(
+        path=entry.path,
+        type="file" if entry.blob else "link" if entry.link else "directory",
+        size_bytes=entry.size_bytes,
+        modified_at=timestamp(entry.modified_ns / 1e9) if entry.modified_ns else None,
+        executable=entry.executable,
+        blake3=entry.blob or None,
+        link=entry.link or None,
+    )

@@ -1,0 +1,75 @@
+"""Code for jobs: a client offers a list of files, and sends those that the cluster lacks."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from distroml import levels, trees
+from distroml.commands import SubmitJob
+from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, StoreError
+from distroml.http import limits
+from distroml.http.limits import Query
+from distroml.http.patience import patient_answer
+from distroml.http.table import Answer, Call, Route
+from distroml.runtime.blobs.uploads import Upload
+from distroml.spec import JobSpec
+
+
+async def offer(call: Call, query: Query) -> web.StreamResponse:
+    """Name a list of files, sorted by path, and tell which of their contents are to be sent to this node."""
+    body = await limits.read_large_body(call.request, call.settings, trees.MAX_TREE_BYTES)
+    _refuse_while_upgrading(call)
+    return await patient_answer(call, call.services.uploads.offer(body))
+
+
+async def upload(call: Call, query: Query) -> web.StreamResponse:
+    """Take contents of files: for each a line with its BLAKE3, a space and its size, and then its bytes."""
+    name, uploads = call.request.match_info["name"], call.services.uploads
+    if not trees.is_name(name):
+        raise InvalidRequest(
+            "The name in the path must be one that POST /api/code gave.", field="name"
+        )
+    received = await uploads.receive(name, limits.body_chunks(call.request, call.settings))
+
+    async def secured() -> Upload:
+        # The submit would do it too, but cannot keep its client waiting for as long as large code takes.
+        if not received.missing:
+            await uploads.secure(name)
+        return received
+
+    return await patient_answer(call, secured())
+
+
+def _refuse_while_upgrading(call: Call) -> None:
+    """No job could name the code, and nodes of the older version would take no copy."""
+    submit = SubmitJob(job_id="", run_id="", spec=JobSpec(code="."))
+    if refusal := levels.refusal(call.services.state().level, submit):
+        raise refusal
+
+
+_UPLOAD = Answer(200, "The name for a job's 'code', and the blobs that are still missing", Upload)
+
+ROUTES = (
+    Route(
+        method="POST",
+        path="/api/code",
+        name="offerCode",
+        summary="Offer a directory of code",
+        tag="code",
+        handler=offer,
+        body=trees.Tree,
+        answers=(_UPLOAD,),
+        errors=(InvalidTree, NotBuilt, StoreError),
+    ),
+    Route(
+        method="PUT",
+        path="/api/code/{name}",
+        name="uploadCode",
+        summary="Send the missing files of offered code",
+        tag="code",
+        handler=upload,
+        takes_bytes=True,
+        answers=(_UPLOAD,),
+        errors=(CodeMissing, InvalidTree, StoreError),
+    ),
+)

@@ -1,0 +1,97 @@
+"""The files that a job's script wrote, as they were last committed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.errors import FilesAway, FilesLost, InvalidRequest, StoreError
+from distroml.http import file_views
+from distroml.http.attachments import attachment, send
+from distroml.http.limits import BYTES_TYPE, Read
+from distroml.http.table import Answer, Call, Route, job_of, json_response
+from distroml.trees import MAX_PATH_BYTES
+
+
+class FilesQuery(Read, frozen=True, kw_only=True):
+    """Parameters of the list of files."""
+
+    path: Annotated[
+        str,
+        Meta(max_length=MAX_PATH_BYTES, description="only this file, or all below this directory"),
+    ] = ""
+    limit: Annotated[int, Meta(ge=1, le=10_000, description="files per page")] = 1000
+    cursor: Annotated[
+        str, Meta(max_length=MAX_PATH_BYTES, description="next_cursor of the last page")
+    ] = ""
+
+
+async def list_files(call: Call, query: FilesQuery) -> web.StreamResponse:
+    """What is kept of the working directory of a job's script, from all of its nodes."""
+    job = job_of(call)
+    tree = await call.services.job_files.tree(job)
+    page = await asyncio.to_thread(
+        file_views.file_list,
+        job.job_id,
+        tree,
+        path=query.path,
+        after=query.cursor,
+        limit=query.limit,
+    )
+    return json_response(page)
+
+
+async def get_file(call: Call, query: Read) -> web.StreamResponse:
+    """One file, verified: where a copy turns out damaged on the way, the connection breaks before the last byte."""
+    job, path, files = job_of(call), call.request.match_info["path"], call.services.job_files
+    if len(path) > MAX_PATH_BYTES:
+        raise InvalidRequest(
+            f"No file has a path of more than {MAX_PATH_BYTES} bytes.", field="path"
+        )
+    entry = await asyncio.to_thread(file_views.file_at, job.job_id, await files.tree(job), path)
+    response = attachment(path.rstrip("/").rpartition("/")[2], entry.size_bytes)
+    response.etag = entry.blob
+    if call.request.method == "HEAD":
+        return response
+    async with aclosing(files.contents(job, entry)) as chunks:
+        async for chunk in chunks:
+            await response.prepare(call.request)  # until the first one, an error can still be told
+            await send(call, response, chunk)
+    return response
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/files",
+        name="listFiles",
+        summary="List the files that a job's script wrote",
+        tag="files",
+        handler=list_files,
+        query=FilesQuery,
+        answers=(Answer(200, "A page of files", file_views.JobFileList),),
+        errors=(FilesAway, FilesLost, StoreError),
+    ),
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/files/{path}",
+        name="getFile",
+        summary="Download a file that a job's script wrote",
+        tag="files",
+        handler=get_file,
+        query=Read,
+        answers=(
+            Answer(
+                200,
+                "Its contents; the ETag is their BLAKE3",
+                content_type=BYTES_TYPE,
+                headers=("ETag",),
+            ),
+        ),
+        errors=(FilesAway, FilesLost, StoreError),
+    ),
+)

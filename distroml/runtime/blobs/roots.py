@@ -1,0 +1,99 @@
+"""Which trees are needed: those that jobs name, and those on their way to that. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from distroml import trees
+from distroml.model import Job
+from distroml.runtime.replicas.placement import DEFAULT_COPIES
+from distroml.store_urls import LOCAL
+
+LEASE_S = 3600.0
+"""How long a tree that was sent or copied waits for the job that names it."""
+MAX_LEASES = 4096
+"""Beyond these the oldest one ends; its blobs still have their grace."""
+
+
+class Root(Struct, frozen=True):
+    """A tree that is kept on the nodes' own disks."""
+
+    tree: str
+    key: str
+    """Gives the order of nodes. All trees of a folder have the same, so the nodes with the last one get the next."""
+    replicas: int
+
+
+def code_root(tree: str, replicas: int | None = None) -> Root:
+    """Code is never on fewer nodes than by default: an acknowledged job does not depend on a single one."""
+    return Root(tree, tree, max(DEFAULT_COPIES, replicas or 0))
+
+
+def folder_root(tree: str, job: Job) -> Root:
+    return Root(tree, job.run_id, job.spec.checkpointing.replicas or DEFAULT_COPIES)
+
+
+def code_of(job: Job) -> tuple[str, ...]:
+    code = job.spec.code
+    return (code,) if code is not None and trees.is_name(code) else ()
+
+
+def folder_of(job: Job) -> tuple[str, ...]:
+    return job.folder.trees if job.folder else ()
+
+
+def is_shared(job: Job) -> bool:
+    """Whether its folder is in a store that all nodes share."""
+    return job.spec.checkpointing.store != LOCAL
+
+
+def replicated(jobs: Iterable[Job]) -> dict[str, Root]:
+    """What the nodes keep copies of, those of active jobs first; of jobs with one tree, the most copies count."""
+    found: dict[str, Root] = {}
+    for job in sorted(jobs, key=lambda job: job.terminal):
+        roots = [code_root(name, job.spec.checkpointing.replicas) for name in code_of(job)]
+        if not is_shared(job):
+            roots += [folder_root(name, job) for name in folder_of(job)]
+        for root in roots:
+            if root.tree not in found or found[root.tree].replicas < root.replicas:
+                found[root.tree] = root
+    return found
+
+
+class Roots:
+    """What one node must not collect."""
+
+    def __init__(self) -> None:
+        self._leases: dict[str, float] = {}
+        """When each ends, the oldest first."""
+        self._committed: set[str] = set()
+
+    def lease(self, tree: str, now_s: float) -> None:
+        """Keep a tree until a job names it."""
+        self._leases.pop(tree, None)
+        self._leases[tree] = now_s + LEASE_S
+        if len(self._leases) > MAX_LEASES:
+            del self._leases[next(iter(self._leases))]
+
+    def leased(self, now_s: float) -> set[str]:
+        return {tree for tree, until_s in self._leases.items() if until_s > now_s}
+
+    def note(self, job: Job) -> None:
+        """To be called after each change of a job: a tree may be committed and superseded between two collections."""
+        for tree in folder_of(job):
+            self._leases.pop(tree, None)
+            self._committed.add(tree)
+
+    def look(self, jobs: Iterable[Job], now_s: float) -> tuple[set[str], set[str]]:
+        """Trees that are needed now, and those of folders that have ceased to be since the last look."""
+        named: set[str] = set()
+        for job in jobs:
+            named.update(code_of(job))
+            if not (job.terminal and is_shared(job)):
+                self.note(job)
+                named.update(folder_of(job))
+        superseded = self._committed - named
+        self._committed -= superseded
+        return named | self.leased(now_s), superseded

@@ -1,0 +1,192 @@
+"""Takes code from a client: first its tree, then the blobs that the cluster lacks; and has it durable before a submit."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+from msgspec import Struct
+
+from distroml import trees
+from distroml.errors import (
+    CodeMissing,
+    FilesAway,
+    FilesLost,
+    InvalidRequest,
+    InvalidTree,
+    Unavailable,
+)
+from distroml.runtime.blobs import roots
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.blobs.directory import CHUNK_BYTES, MAX_OPEN_FILES
+from distroml.runtime.blobs.sources import holders
+from distroml.trees import Tree
+
+MAX_HEADER_BYTES = 96
+_HEADER = re.compile(rb"([0-9a-f]{64}) ([0-9]{1,19})\n")
+_HOW = (
+    "'distroml submit' does that; in the API, POST /api/code and PUT /api/code/{name} at one node"
+)
+
+
+class Upload(Struct, frozen=True, kw_only=True):
+    """Code, and how far it has been sent."""
+
+    name: str
+    files: int
+    size_bytes: int
+    missing: list[str]
+    """Blobs that are yet to be sent."""
+
+
+class Uploads:
+    """An upload has no state but the blobs on the disk: what a broken one has sent is not asked for again."""
+
+    def __init__(self, blobs: Blobs) -> None:
+        self._blobs, self._disk = blobs, blobs.disk
+
+    async def offer(self, encoded: bytes) -> Upload:
+        """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
+
+        Raises:
+            InvalidTree: it is none, or none that code can be.
+        """
+        blobs, disk = self._blobs, self._disk
+        tree = await disk.run(lambda: trees.check_code(trees.decode(encoded)))
+        name = await disk.run(disk.blobs.put_tree, tree)
+        upload = await self._progress(name, tree)
+        if upload.missing and await self._is_at_peer(name):
+            with contextlib.suppress(FilesLost, FilesAway):
+                await blobs.bring(name, None)
+            return await self._progress(name, tree)
+        return upload
+
+    async def receive(self, name: str, chunks: AsyncIterator[bytes]) -> Upload:
+        """Take blobs of a tree that was offered here, each behind its ``trees.blob_header``.
+
+        Raises:
+            CodeMissing: it was not offered.
+            InvalidRequest: the stream has something else, or other bytes than the tree says.
+        """
+        tree = await self._disk.tree(name)
+        if tree is None:
+            raise CodeMissing(
+                f"Node '{self._blobs.node}' does not know the code {name}; POST /api/code to this node first."
+            )
+        stream, expected = UploadStream(chunks), trees.check_code(tree).blobs
+        small: list[bytes] = []
+        while header := await stream.header():
+            blob, size_bytes = header
+            if expected.pop(blob, None) != size_bytes:
+                raise InvalidRequest(
+                    f"The code has no blob {blob} of {size_bytes} bytes, or it is sent twice; send those that are missing."
+                )
+            if size_bytes > CHUNK_BYTES:
+                await self._receive_large(stream, tree, blob, size_bytes)
+                continue
+            small.append(await stream.read(size_bytes))
+            _check(tree, blob, trees.name_of(small[-1]))
+            if len(small) == MAX_OPEN_FILES or sum(map(len, small)) >= CHUNK_BYTES:
+                await self._disk.run(self._disk.blobs.put_many, small)
+                small = []
+        await self._disk.run(self._disk.blobs.put_many, small)
+        return await self._progress(name, tree)
+
+    async def secure(self, name: str, replicas: int | None = None) -> None:
+        """Return once code is whole here, and would survive the loss of this node.
+
+        Raises:
+            CodeMissing: no node that answers has all of it.
+            Unavailable: no other node takes a copy.
+        """
+        if not trees.is_name(name):
+            raise CodeMissing(
+                f"code: {name[:200]!r} is not the name of uploaded code. Send the directory first: {_HOW}.",
+                field="code",
+            )
+        blobs = self._blobs
+        blobs.lease(name)
+        try:
+            trees.check_code(await blobs.bring(name, None))
+            placed = await blobs.replicate(roots.code_root(name, replicas), None)
+        except (FilesLost, FilesAway):
+            raise CodeMissing(
+                f"code: no node that answers has all of {name}. Send it again: {_HOW}.",
+                field="code",
+            ) from None
+        except InvalidTree as error:
+            raise InvalidTree(f"code: {error.detail}", field="code") from None
+        if not placed.held and (placed.lacking or blobs.voters - {blobs.node}):
+            raise Unavailable(
+                f"The code is only on node '{blobs.node}' and would be lost with it: {placed.why.rstrip('.')}. Try "
+                "again when another node can take a copy."
+            )
+
+    async def _progress(self, name: str, tree: Tree) -> Upload:
+        self._blobs.lease(name)
+        missing = await self._disk.run(self._disk.blobs.claim, tree.blobs)
+        return Upload(
+            name=name, files=len(tree.entries), size_bytes=tree.size_bytes, missing=list(missing)
+        )
+
+    async def _is_at_peer(self, name: str) -> bool:
+        exchange = self._blobs.exchange
+        async with aclosing(holders(exchange, exchange.connected(), name, whole=True)) as found:
+            return await anext(found, None) is not None
+
+    async def _receive_large(
+        self, stream: UploadStream, tree: Tree, name: str, size_bytes: int
+    ) -> None:
+        disk = self._disk
+        blob = await disk.run(disk.blobs.new)
+        try:
+            while left := size_bytes - blob.size_bytes:
+                await disk.run(blob.write, await stream.read(min(left, CHUNK_BYTES)))
+            _check(tree, name, blob.name)
+            await disk.run(disk.blobs.publish, blob)
+        finally:
+            await asyncio.shield(disk.run(blob.close))
+
+
+class UploadStream:
+    """Headers and contents, however they are cut into chunks. Raises ``InvalidRequest``."""
+
+    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
+        self._chunks = chunks
+        self._buffer = bytearray()
+
+    async def header(self) -> tuple[str, int] | None:
+        """Name and size of the next blob; None at the end."""
+        await self._fill(MAX_HEADER_BYTES)
+        if not self._buffer:
+            return None
+        start = bytes(self._buffer[:MAX_HEADER_BYTES])
+        if (found := _HEADER.match(start)) is None:
+            raise InvalidRequest(
+                f"Each blob must begin with a line of its name, a space and its size, not with {start[:40]!r}."
+            )
+        del self._buffer[: found.end()]
+        return found[1].decode(), int(found[2])
+
+    async def read(self, size_bytes: int) -> bytes:
+        await self._fill(size_bytes)
+        if len(self._buffer) < size_bytes:
+            raise InvalidRequest("The upload ends in the middle of a file; send it again.")
+        data = bytes(self._buffer[:size_bytes])
+        del self._buffer[:size_bytes]
+        return data
+
+    async def _fill(self, size_bytes: int) -> None:
+        while len(self._buffer) < size_bytes and (chunk := await anext(self._chunks, b"")):
+            self._buffer += chunk
+
+
+def _check(tree: Tree, expected: str, actual: str) -> None:
+    if actual != expected:
+        path = next(entry.path for entry in tree.entries if entry.blob == expected)
+        raise InvalidRequest(
+            f"{path!r} has other contents than when it was listed. If it changed while it was sent, submit again."
+        )
