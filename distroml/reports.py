@@ -128,6 +128,8 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     """Why the run ended before its last step by a rule of its own, such as early stopping; empty: it did not."""
     checkpoint_step: int | None
     """The final checkpoint that it contributed to, None where checkpoints are off."""
+    alone: bool = False
+    """Its script is known not to have met the other ranks."""
 
 
 class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
@@ -139,6 +141,8 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
     error: str = ""
     """Last line of its traceback; empty where it left none."""
     traceback: str = ""
+    last_line: str = ""
+    """What it printed last, where it chose its exit code."""
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):

@@ -100,6 +100,7 @@ def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
     check_script(spec)
     if spec.script is not None:
+        _check_store(spec)
         _check_workers(spec)
         return
     for path, (available, planned) in _CHOICES.items():
@@ -118,14 +119,7 @@ def check(spec: JobSpec) -> None:
             "compression.enabled must be false: gradient compression is not available in this version.",
             field="compression.enabled",
         )
-    parse_store(spec.checkpointing.store, "checkpointing.store")
-    saving = spec.checkpointing
-    if saving.replicas is not None and saving.store != "local":
-        raise InvalidSpec(
-            "checkpointing.replicas is for the store 'local', whose copies the nodes keep; leave it out "
-            "with a store of another kind.",
-            field="checkpointing.replicas",
-        )
+    _check_store(spec)
     _check_batch(spec)
     _check_finite("model_options", spec.model_options)
     _check_finite("dataset_options", spec.dataset_options)
@@ -170,6 +164,17 @@ def check(spec: JobSpec) -> None:
                 f"model_options.width ({width}) must be a multiple of model_options.heads ({heads}).",
                 field="model_options.width",
             )
+
+
+def _check_store(spec: JobSpec) -> None:
+    parse_store(spec.checkpointing.store, "checkpointing.store")
+    saving = spec.checkpointing
+    if saving.replicas is not None and saving.store != "local":
+        raise InvalidSpec(
+            "checkpointing.replicas is for the store 'local', whose copies the nodes keep; leave it out "
+            "with a store of another kind.",
+            field="checkpointing.replicas",
+        )
 
 
 def _check_workers(spec: JobSpec) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -15,11 +16,17 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
+_TOLD: Final = re.compile(
+    r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
+    r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
+)
 _FOR_SCRIPTS: Final = frozenset({"script", "on_restart", "standby", "keep", "environment"})
 _FOR_ALL: Final = frozenset(
     {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority"}
 )
-_RESOURCES: Final = frozenset({"resources.workers", "resources.min_workers"})
+_PARTS: Final = frozenset(
+    {"resources.workers", "resources.min_workers", "checkpointing.store", "checkpointing.replicas"}
+)
 
 
 def command_of(text: str, field: str = "script") -> list[str]:
@@ -28,11 +35,14 @@ def command_of(text: str, field: str = "script") -> list[str]:
     Raises:
         InvalidSpec: a quote is not closed, or it needs a shell.
     """
+    if "\0" in text:
+        raise InvalidSpec(f"{field} has a NUL character, which no command can hold.", field=field)
     try:
         words = shlex.split(text)
     except ValueError as error:
         raise InvalidSpec(f"{field} cannot be read: {error}.", field=field) from None
-    if operator := next((word for word in words if word in _OPERATORS), None):
+    bare = _OPERATORS.intersection(text.split())  # in quotes it is meant as an argument
+    if operator := next((word for word in words if word in bare), None):
         raise InvalidSpec(
             f"{field} is one command that no shell reads, so {operator!r} would be an argument of it. Have a shell read "
             f"it: bash -c {shlex.quote(text)}",
@@ -48,6 +58,7 @@ def check_script(spec: JobSpec) -> None:
         InvalidSpec: names the first field that is wrong.
     """
     default = type(spec)()
+    _check_variables(spec)
     if spec.script is None:
         for name in sorted(_FOR_SCRIPTS):
             if getattr(spec, name) != getattr(default, name):
@@ -58,9 +69,29 @@ def check_script(spec: JobSpec) -> None:
             "script is empty; it is a command such as 'python train.py --lr 0.1'.", field="script"
         )
     command_of(spec.on_restart, "on_restart")
+    if spec.environment is not None and spec.code is None:
+        raise InvalidSpec(
+            "environment names a file in the job's code, and this job has no code.",
+            field="environment",
+        )
     for path in _changed(spec, default, ""):
-        if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _RESOURCES:
+        if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _PARTS:
             raise InvalidSpec(_unheeded(path), field=path)
+
+
+def _check_variables(spec: JobSpec) -> None:
+    for name, value in variables_of(spec.env).items():
+        field = f"env.{name}"
+        if name in spec.secrets:
+            raise InvalidSpec(f"{name} is in both env and secrets; keep one of them.", field=field)
+        if "\0" in value:
+            raise InvalidSpec(
+                f"{field} has a NUL character, which no variable can hold.", field=field
+            )
+        if spec.script is not None and _TOLD.match(name):
+            raise InvalidSpec(
+                f"{field} is set for each rank by the cluster; leave it out.", field=field
+            )
 
 
 def _unheeded(path: str) -> str:

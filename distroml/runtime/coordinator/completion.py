@@ -14,6 +14,7 @@ from distroml.runtime.coordinator.checkpoint_progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import MAX_REASON_BYTES, Blame, clip, ranks_text
 from distroml.runtime.coordinator.facts import lasted_s, sighting_of
+from distroml.runtime.coordinator.scripts import completed_text
 
 SCRIPT_KEEPS = "what its script had saved is kept"
 DIGEST_CHARS = 12
@@ -81,17 +82,13 @@ def conclude(
         checkpoint_step=_newest_step(run.job),
         duration_s=round(lasted_s(run.job, turn.facts, turn.now), 3),
     )
-    if first.stopped and not first.ended_early:
+    if any(one.stopped and not one.ended_early for one in outcomes.values()):
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))
+    if run.job.spec.script is not None:
+        return finish(run, JobStatus.COMPLETED, completed_text(outcomes), result)
     who = f"{len(outcomes)} workers" if len(outcomes) > 1 else "its worker"
     same = " with the same state" if len(outcomes) > 1 else ""
-    if run.job.spec.script is not None:
-        step = f" after {first.step} steps" if first.step else ""
-        same = f" on all {len(outcomes)} workers" if len(outcomes) > 1 else ""
-        who, finished = "its script", f"has ended{same}{step}"
-    else:
-        finished = f"finished at step {first.step}{same}"
-    reason = first.ended_early or f"{who} {finished}"
+    reason = first.ended_early or f"{who} finished at step {first.step}{same}"
     if problem:
         reason += f"; no final checkpoint because {problem}"
     return finish(run, JobStatus.COMPLETED, reason, result)
@@ -102,8 +99,8 @@ def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: 
     where = place_text(outcome.step, run.job)
     if not run.job.stop_requested:
         reason = f"the time limit of {run.job.spec.time_limit_s} s was reached at {where}; {left}"
-        # A run that trained nothing has not succeeded.
-        status = JobStatus.COMPLETED if outcome.step else JobStatus.FAILED
+        # A run that trained nothing has not succeeded; of a script, steps may not be seen.
+        status = JobStatus.COMPLETED if outcome.step or run.job.spec.script else JobStatus.FAILED
         return finish(run, status, reason, result)
     return finish(run, JobStatus.CANCELLED, f"stopped on request at {where}; {left}", result)
 
@@ -115,6 +112,8 @@ def place_text(step: int, job: Job) -> str:
 
 def kept_text(job: Job) -> str:
     """What a run that ends leaves to go on from."""
+    if job.spec.script is not None:
+        return SCRIPT_KEEPS
     newest = job.newest_checkpoint()
     return f"its checkpoint of step {newest.step} is kept" if newest else "it has no checkpoint"
 

@@ -192,6 +192,8 @@ def describe_end(fact: WorkerFact) -> str:
         return "failed without saying why"
     if fact.exit_code < 0:
         return f"killed by {signal_name(fact.exit_code)}"
+    if fact.program_end is not None and fact.program_end.last_line:
+        return f"exited with code {fact.exit_code} after it printed: {fact.program_end.last_line}"
     return f"exited with code {fact.exit_code} before it finished"
 
 

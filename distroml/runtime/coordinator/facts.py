@@ -34,6 +34,8 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
 
     start_deadline_s: float = 120.0
     """From the forming of a generation until all its ranks train."""
+    script_start_deadline_s: float = 3600.0
+    """The same for a script, for as long as packages are installed or files fetched."""
     stop_deadline_s: float = 300.0
     """From a stop request until all ranks have finished."""
     limit_wait_s: float = 10.0

@@ -24,6 +24,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerOutcome, WorkerPhase
+from distroml.runtime.coordinator import scripts
 from distroml.runtime.coordinator.checkpoint_progress import Progress
 from distroml.runtime.coordinator.completion import finish
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn, at_work
@@ -88,13 +89,15 @@ def fail_generation(
     """End the generation: the run recovers, or has failed if it used up its restarts or no restart could help."""
     job, number = run.job, run.generation.number
     marks = _marks(turn, run, evidence)
-    verdict = _checked(run, verdict)
+    verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = max(run.highest_step, at_work(job, turn.facts).highest_step)
     strikes = 0 if job.made_progress(highest_step, turn.now.wall_s) else job.strikes
     hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
+    if job.spec.script is not None:
+        hopeless = hopeless or scripts.hopeless(run, verdict, highest_step)
     if hopeless is not None:
         return [*marks, finish(run, JobStatus.FAILED, hopeless, because=verdict)]
     if strikes >= job.spec.max_restarts and not blameless:
@@ -192,6 +195,9 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     ]
     if waited_s < turn.settings.start_deadline_s or not late:
         return None
+    gets_on = turn.now.monotonic_s - sighting.still_since_s < turn.settings.start_deadline_s
+    if run.job.spec.script and gets_on and waited_s < turn.settings.script_start_deadline_s:
+        return None
     where = [
         f"rank {m.rank} on node {m.node} is {run.ranks[m.rank].phase if m.rank in run.ranks else 'unknown'}"
         for m in late
@@ -234,6 +240,8 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     culprit = next(m for m in run.generation.members if m.rank == found.rank)
     reason = f"worker {culprit.rank} on node {culprit.node} {found.said}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
+    if found.only_script:  # its worker ends it, and has the standby process
+        verdict = replace(verdict, culprits=())
     return replace(verdict, observed_at=turn.now.wall_s - found.since_s)
 
 

@@ -53,6 +53,7 @@ def request_of(
         spares=resources.spares,
         priority=job.spec.priority,
         submit_index=job.submit_index,
+        packed=job.spec.script is not None,
         recovering=recovering,
         survivors=tuple(member for member, fact in left if fact.generation > 0),
         prepared=tuple(member.node for member, fact in left if fact.generation == 0),
@@ -170,7 +171,7 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
     elif number > 1:
         source = f" from the checkpoint of step {saved}" if newest else " from scratch"
         if job.spec.script is not None:
-            source = "; its script starts again"
+            source = ""  # from where it goes on, only the script knows
     reason = f"generation {number}: {describe(placement.members)}{source}"
     generation = Generation(
         number=number,

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
@@ -30,8 +31,8 @@ class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
     steps: float = 10.0
     """Deadline in slowest steps of the job."""
     floor_s: float = 10.0
-    idle_floor_s: float = 60.0
-    """The least for scripts, which may wait for data between two steps."""
+    script_floors: float = 3.0
+    """So many times as long for scripts, which may wait for anything between two steps."""
     ceiling_s: float = 600.0
     """Also the deadline while no step has been timed, and of an evaluation."""
 
@@ -44,6 +45,8 @@ class Hang(Struct, frozen=True, kw_only=True):
     """End of a sentence that starts with the worker."""
     since_s: float
     """For how long."""
+    only_script: bool = False
+    """True where a script hangs, and the worker that runs it is sound."""
 
 
 def find_hang(
@@ -61,23 +64,22 @@ def find_hang(
 def find_idle(
     ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
 ) -> Hang | None:
-    """The same of ranks that run a script, of which less is known: it may do other things than steps for hours.
+    """The same of ranks that run a script. One that computes without making steps counts as evaluating.
 
     Args:
-        still_s: for how long none of them has completed a step, printed anything or used its processor.
+        still_s: for how long none of them has completed a step or printed anything.
     """
     at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
-    if stopped := _stopped(at_work, settings):
-        return stopped
-    if not at_work or any(fact.phase is not WorkerPhase.TRAINING for fact in at_work.values()):
+    found = _stopped(at_work, settings)
+    if found is None and at_work and all(fact.program_pid for fact in at_work.values()):
+        limit_s = max(deadline_s(at_work, settings), settings.script_floors * settings.floor_s)
+        if len(at_work) < len(ranks):  # the others wait in vain, or have more to do by themselves
+            in_vain = all(fact.waiting_s > 0 for fact in at_work.values())
+            limit_s = settings.floor_s if in_vain else settings.ceiling_s
+        found = _to_blame(at_work, still_s) if still_s >= limit_s else None
+    if found is None:
         return None
-    if still_s < max(deadline_s(at_work, settings), settings.idle_floor_s):
-        return None
-    said = f"hangs: no rank did anything for {still_s:.0f} s"
-    if len(at_work) < len(ranks):
-        done = ", ".join(str(rank) for rank in sorted(ranks.keys() - at_work.keys()))
-        said += f", and rank {done} had ended before; all ranks of a script must take part until its end"
-    return Hang(rank=min(at_work), said=said, since_s=still_s)
+    return replace(found, only_script=at_work[found.rank].silent_s < 2 * PULSE_S)
 
 
 def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:
@@ -117,8 +119,10 @@ def _without_progress(
 ) -> Hang | None:
     if not ranks or any(fact.phase is not WorkerPhase.TRAINING for fact in ranks.values()):
         return None
-    if still_s < deadline_s(ranks, settings):
-        return None
+    return _to_blame(ranks, still_s) if still_s >= deadline_s(ranks, settings) else None
+
+
+def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
     said = f"hangs: no rank completed a step for {still_s:.1f} s"
     silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
     if silent:
@@ -129,6 +133,9 @@ def _without_progress(
             since_s=still_s,
         )
     busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
+    if len(busy) > 1 and ranks[busy[0]].program_pid:  # a script's collectives are not seen
+        rank = min(busy, key=lambda one: (ranks[one].step, one))
+        return Hang(rank=rank, said=f"or another one {said}", since_s=still_s)
     if busy:
         return Hang(
             rank=min(busy), said=f"{said}, and it was not waiting for the others", since_s=still_s

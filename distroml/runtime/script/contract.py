@@ -7,20 +7,28 @@ from __future__ import annotations
 
 import json
 import os.path
-import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
-from distroml.spec_scripts import variables_of
 
-_PYTHON: Final = re.compile(r"python(3(\.\d+)?)?\Z")
+LATE: Final = (
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "TORCHELASTIC_RESTART_COUNT",
+    "JAX_COORDINATOR_ADDRESS",
+    "KERAS_DISTRIBUTION_JOB_ADDRESSES",
+    "TF_CONFIG",
+    "DISTROML_RELAY",
+    "DISTROML_STORE_PORT",
+)
+"""What is only known once the ranks have met: a standby process that asks for one of them waits."""
 
 
 def command(words: Sequence[str], python: str) -> list[str]:
-    """The words with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the node's own."""
-    if _PYTHON.match(words[0]):
+    """The words with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the job's own."""
+    if words[0] in ("python", "python3"):
         return [python, *words[1:]]
     if words[0].endswith(".py"):
         return [python, *words]
@@ -29,18 +37,17 @@ def command(words: Sequence[str], python: str) -> list[str]:
 
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     """The node's own environment, in which commands of its interpreter's are found, such as ``accelerate``."""
-    ours = {FILLED_IN, *environ.get(FILLED_IN, "").split(",")}
+    ours = {FILLED_IN, *LATE, *environ.get(FILLED_IN, "").split(",")}
     kept = {name: value for name, value in environ.items() if name not in ours}
     folder = os.path.dirname(python)
     kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])
-    return {"PYTHONUNBUFFERED": "1", **kept}
+    return kept
 
 
-def of_rank(plan: WorkerPlan, join: Join, error_file: str) -> dict[str, str]:
+def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
     """What stays the same for as long as a rank has its place."""
     rank, size = str(join.rank), str(join.world_size)
-    several = {"OMP_NUM_THREADS": "1"} if join.world_size > 1 else {}
-    return several | {
+    return {
         "RANK": rank,
         "LOCAL_RANK": str(join.local_rank),
         "WORLD_SIZE": size,
@@ -53,8 +60,7 @@ def of_rank(plan: WorkerPlan, join: Join, error_file: str) -> dict[str, str]:
         "TORCHELASTIC_RUN_ID": plan.job_id,
         "TORCHELASTIC_MAX_RESTARTS": str(plan.spec.max_restarts),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
-        "TORCHELASTIC_ERROR_FILE": error_file,
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         "JAX_NUM_PROCESSES": size,
         "JAX_PROCESS_ID": rank,
         "KERAS_DISTRIBUTION_NUM_PROCESSES": size,
@@ -75,6 +81,7 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
     told = {
         "MASTER_ADDR": host.strip("[]"),
         "MASTER_PORT": port,
+        "DISTROML_STORE_PORT": port,
         "TORCHELASTIC_RESTART_COUNT": str(join.generation - 1),
         "JAX_COORDINATOR_ADDRESS": places[0],
         "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),
@@ -84,13 +91,15 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
     return told
 
 
-def environment(
-    plan: WorkerPlan, environ: Mapping[str, str], python: str, told: Mapping[str, str]
-) -> dict[str, str]:
-    """All of it: what the job says counts more than the node's environment, and what the ranks are told most.
+def defaults(join: Join, interface: str | None) -> dict[str, str]:
+    """What a script gets unless the node or the job says otherwise.
 
-    How many threads a rank has is the user's to say.
+    Args:
+        interface: at which other nodes reach this one. Gloo would take the address of the host's name.
     """
-    base = inherited(environ, python) | variables_of(plan.spec.env)
-    threads = {name: base[name] for name in ("OMP_NUM_THREADS",) if name in base}
-    return {**base, **told, **threads}
+    usual = {"PYTHONUNBUFFERED": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+    if join.world_size > 1:  # also with one rank on each node, or a move would change the bits
+        usual["OMP_NUM_THREADS"] = "1"
+    if interface is not None:
+        usual["GLOO_SOCKET_IFNAME"] = interface
+    return usual

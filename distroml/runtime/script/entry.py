@@ -8,20 +8,30 @@ from __future__ import annotations
 
 import os
 import socket
+from collections import deque
 from pathlib import Path
 
+from distroml.errors import DistroMLError
 from distroml.reports import WorkerFailure, WorkerOutcome, kind_of
 from distroml.runtime.control.console import say
 from distroml.runtime.control.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink
-from distroml.runtime.control.meetings import NotMet
-from distroml.runtime.control.messages import Failed, Finished, Hello, Parked, WorkerPlan
+from distroml.runtime.control.messages import (
+    Failed,
+    Finished,
+    Hello,
+    Parked,
+    Rendezvous,
+    ToWorker,
+    WorkerPlan,
+)
 from distroml.runtime.script.alarm import Alarm
-from distroml.runtime.script.membership import Left, Membership
+from distroml.runtime.script.keeper import Keeper
+from distroml.runtime.script.membership import Left, Membership, Surroundings
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes import adopt_orphans, end_all
-from distroml.runtime.script.programs import Folders
+from distroml.runtime.script.relay import Relay
 
 FAILED_EXIT = 1
 
@@ -37,9 +47,9 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     try:
         last, code = worker.live(), 0
     except Exception as error:
-        say(printed(error))
+        say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last, code = Failed(failure=_failure(error), step=worker.step), FAILED_EXIT
-        end_all()
+    end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)
     worker.link.flush()
@@ -57,17 +67,19 @@ class ScriptWorker:
         self._membership: Membership | None = None
         self._join = plan.join
         self._left_at: float | None = None
-        self._folders = Folders(Path(plan.run_dir), plan.worker)
+        self._own = Path(plan.run_dir) / "workers" / str(plan.worker)
         self._orders = Orders(self._alarm.ring)
+        self._relayed: deque[Rendezvous] = deque()
+        self._relay = Relay(self, self._alarm.ring, self._own)
         if plan.join is not None:
-            self._orders.take(plan.join)
-        self.link = ControlLink(plan.control_path, self._orders.take, hello=self._hello)
+            self._take(plan.join)
+        self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)
         self._orders.ended = self.link.meetings.end
 
     @property
     def step(self) -> int:
         """Steps that its script has completed, as far as it tells."""
-        return self._membership.step if self._membership is not None else 0
+        return self._membership.progress.step if self._membership is not None else 0
 
     def live(self) -> Finished:
         """Until the script has done its work, or was stopped.
@@ -76,37 +88,43 @@ class ScriptWorker:
             Exception: the script cannot be started.
         """
         adopt_orphans()
-        self._folders.make()
-        generation = 0
+        self._own.mkdir(parents=True, exist_ok=True)
+        keeper = Keeper(self.plan, self.link)
+        around = Surroundings(
+            self.plan, self.link, self._orders, self._alarm, keeper, self._relay, self._relayed
+        )
+        generation = saved_step = 0
         while True:
             self._join = join = self._orders.wait_for_join(after=generation)
             generation = join.generation
-            self._membership = Membership(
-                join,
-                self.plan,
-                self.link,
-                self._orders,
-                self._alarm,
-                self._folders,
-                self._left_at,
-            )
-            end = self._membership.live()
+            self._membership = membership = Membership(join, around, self._left_at, saved_step)
+            end = membership.live()
             if isinstance(end, WorkerOutcome):
                 return Finished(generation=generation, outcome=end)
-            self._membership.close()
+            membership.leave()
+            saved_step = membership.progress.saved_step
             self._part(generation, end)
 
     def stay(self) -> None:
-        """Be there for the other ranks until they are done."""
-        if self._membership is not None:
-            try:
-                self._membership.stay()
-            except NotMet as error:
-                say(str(error))
+        """Keep torch's store for the other ranks, until the agent has no more use for this process."""
+        join = self._join
+        if join is not None and join.rank == 0 and join.world_size > 1:
+            self._orders.wait_for_join(after=join.generation)
+
+    def send(self, message: Rendezvous, /) -> None:
+        """Take a key from the relay's thread."""
+        self._relayed.append(message)
+        self._alarm.ring()
+
+    def _take(self, message: ToWorker) -> None:
+        self._relay.take(message)
+        self._orders.take(message)
+
+    def _waiting_s(self) -> float:
+        return self._membership.status.waiting_s if self._membership is not None else 0.0
 
     def _part(self, generation: int, end: Left) -> None:
         self._left_at = host_time()
-        say(f"parked after generation {generation}: {end.reason}")
         self.link.send(
             Parked(
                 generation=generation,
@@ -127,6 +145,7 @@ class ScriptWorker:
             generation=join.generation if join else 0,
             rank=join.rank if join else 0,
             step=self.step,
+            secrets=tuple(self.plan.secrets.values()),
         )
 
 

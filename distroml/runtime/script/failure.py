@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import platform
 import re
+import signal
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +18,19 @@ READ_BYTES = 64 * 1024
 _PREFIX: Final = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 """What torch puts before each line of a traceback once the ranks have met."""
 _BEGINNING: Final = "Traceback (most recent call last):\n"
+_NOT_COMPILED: Final = re.compile(
+    r'^  File ".*", line \d+\n(?: .*\n)*((?:Syntax|Indentation|Tab)Error: .*)\s*\Z', re.MULTILINE
+)
+"""What Python prints in place of a traceback where it cannot read the script itself."""
+MAX_LINE_BYTES = 300
+_NO_MODULE: Final = (
+    ". Name a package in a requirements file (--environment) or install it on all nodes; "
+    "a module of your own must be among the files that are submitted"
+)
+_SYNTAX: Final = (
+    f". If it runs for you, note that 'python' is Python {platform.python_version()} on this node; "
+    "the command may name another one"
+)
 
 
 def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
@@ -26,9 +41,15 @@ def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramE
         output: the end of what it printed.
     """
     error, traceback = _recorded(error_file)
-    if not error and exit_code > 0:
+    if not error and exit_code in (1, -signal.SIGABRT):  # Gloo's threads abort a Python that ends
         error, traceback = last_traceback(output)
+    if error.startswith("ModuleNotFoundError"):
+        error += _NO_MODULE
+    elif error.startswith("SyntaxError"):
+        error += _SYNTAX
+    said = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
     return ProgramEnd(
+        last_line="" if said.startswith("distroml: ") else clip(said, MAX_LINE_BYTES),
         exit_code=exit_code,
         at=at,
         error=clip(error, MAX_ERROR_BYTES),
@@ -41,7 +62,8 @@ def last_traceback(output: str) -> tuple[str, str]:
     text = _PREFIX.sub("", output.replace("\r\n", "\n"))
     _, beginning, rest = text.rpartition(_BEGINNING)
     if not beginning:
-        return "", ""
+        found = _NOT_COMPILED.search(text)
+        return (found[1], found[0]) if found else ("", "")
     taken: list[str] = []
     for line in rest.splitlines():
         taken.append(line)
@@ -54,7 +76,7 @@ def end_of_file(path: Path, since: int = 0) -> str:
     """The last part of a file that was written behind ``since``."""
     with contextlib.suppress(OSError), path.open("rb") as file:
         size = file.seek(0, 2)
-        file.seek(max(min(since, size), size - READ_BYTES))
+        file.seek(max(since if since <= size else 0, size - READ_BYTES))
         return file.read().decode(errors="replace")
     return ""
 

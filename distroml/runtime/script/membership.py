@@ -3,35 +3,53 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from distroml.reports import Marks, ProgramEnd, WorkerOutcome, WorkerPhase
+from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink, Position
-from distroml.runtime.control.meetings import BarrierTimeout, NotMet
-from distroml.runtime.control.messages import Join, Rendezvous, WorkerPlan
-from distroml.runtime.control.protocol import address_key
-from distroml.runtime.script import contract, programs
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.meetings import NotMet
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Rendezvous, WorkerPlan
+from distroml.runtime.control.protocol import rendezvous_prefix
+from distroml.runtime.script import contract
 from distroml.runtime.script.alarm import Alarm
-from distroml.runtime.script.failure import end_of, end_of_file
+from distroml.runtime.script.failure import end_of
+from distroml.runtime.script.keeper import Keeper
+from distroml.runtime.script.observer import Observer
 from distroml.runtime.script.orders import Orders
-from distroml.runtime.script.place import Place
-from distroml.runtime.script.processes import end_all
-from distroml.runtime.script.programs import Folders, Program
-from distroml.runtime.script.tenancy import await_vacancy
+from distroml.runtime.script.place import Offer, Place
+from distroml.runtime.script.programs import Program
+from distroml.runtime.script.progress import ScriptProgress
+from distroml.runtime.script.relay import Relay
+from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.status import Status
+from distroml.runtime.training.metrics import first_of
 
 LOOK_S = 0.2
 """How often a script is looked at while nothing happens."""
 GRACE_S = 30.0
 """How long a script that is asked to end may take; torchrun gives as much."""
-MEET_S = 60.0
-START, ENDED = "start", "ended"
-"""Barriers of a generation: all may begin; all have done their work."""
+PARK_S, IDLE_PARK_S = 90.0, 10.0
+"""How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
+_JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
+
+
+class Surroundings(NamedTuple):
+    """What a worker has for all of its life."""
+
+    plan: WorkerPlan
+    link: ControlLink
+    orders: Orders
+    alarm: Alarm
+    keeper: Keeper
+    relay: Relay
+    relayed: deque[Rendezvous]
+    """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it takes the rank to train."""
 
 
 class Left(NamedTuple):
@@ -41,165 +59,207 @@ class Left(NamedTuple):
     program_end: ProgramEnd | None = None
 
 
+class _Stopped(Exception):
+    """The rank is to end in order before its script has started."""
+
+
 class Membership:
     """One rank of one generation.
 
     Args:
         left_at: when this worker had left the generation before.
+        saved_step: at which step it last knew a script to have saved.
     """
 
     def __init__(
-        self,
-        join: Join,
-        plan: WorkerPlan,
-        link: ControlLink,
-        orders: Orders,
-        alarm: Alarm,
-        folders: Folders,
-        left_at: float | None,
+        self, join: Join, around: Surroundings, left_at: float | None, saved_step: int
     ) -> None:
-        self._join, self._plan, self._link = join, plan, link
-        self._orders, self._alarm, self._folders = orders, alarm, folders
-        self._marks = Marks(left_at=left_at)
-        self._program: Program | None = None
-        self._phase = WorkerPhase.CONNECTING
+        self._join = replace(join, host=join.host or around.plan.host)
+        self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
-        self.step = join.resume_step
+        self._observer: Observer | None = None
+        around.link.meetings.join(join.generation)
+        self.status = Status(around.link, join.generation, left_at)
+        self.progress = ScriptProgress(saved_step, restarted=join.generation > 1)
 
     def live(self) -> WorkerOutcome | Left:
-        """Until the script is done, has failed, or is to stop.
+        """Until the script is done, has failed, or is to stop. After ``Left``, call ``leave``.
 
         Raises:
             DistroMLError: it cannot be started.
             StillThere: something of an earlier generation does not end.
         """
-        self._link.meetings.join(self._join.generation)
-        self._tell(WorkerPhase.CONNECTING)
         try:
-            told = self._meet()
+            return self._watch(*self._start(self._meet()))
+        except _Stopped:
+            return self._outcome(stopped=True)
         except NotMet as error:
             return Left(str(error))
-        self._mark(met_at=host_time())
-        self._program = self._start(told)
-        self._mark(restored_at=host_time(), source="its own files")
-        self._tell(WorkerPhase.TRAINING)
-        try:
-            return self._watch(self._program)
-        finally:
-            end_all()
 
-    def close(self) -> None:
-        """Offer the other ranks nothing any more."""
+    def leave(self) -> None:
+        """End the script, unless it waits for the next generation with its state."""
+        keeper = self._keeper
+        keeper.folder.pause()
+        if keeper.program is not None and self._parks():
+            keeper.program.tenancy.rest()
+        else:
+            self._kill()
         if self._place is not None:
             self._place.close()
-
-    def stay(self) -> None:
-        """Be there for the others until all have done their work, or the generation is over."""
-        self._link.meetings.arrive(ENDED)
-        if self._join.rank == 0:
-            self._wait(ENDED)
 
     # --- before it starts --------------------------------------------------------------------------------------
 
     def _meet(self) -> dict[str, str]:
-        """Find the others; what the script is told, once no process of an earlier generation is left on any node.
+        """Find the others, and make the folder ready; what the script is told of them."""
+        join, keeper = self._join, self._keeper
+        if keeper.program is not None and not self._relay.keeps(join):
+            self._kill()
+        keeper.install(self._while_preparing)
+        self._place = Place(join.host, keeps_store=join.rank == 0)
+        offers = self._exchange(self._place.offer(self.progress.saved_step))
+        self.progress.saved_step = max(one.saved_step for one in offers)
+        self.status.mark(met_at=host_time())
+        keeper.prepare(join, self._while_preparing)
+        told = contract.of_generation(join, offers[0].store, [one.address for one in offers])
+        return told | {ADDRESS_VARIABLE: self._relay.address}
 
-        Raises:
-            NotMet: the generation is over.
-        """
-        join = self._join
-        self._place = place = Place(join.host or self._plan.host, keeps_store=join.rank == 0)
-        self._publish(" ".join(filter(None, (place.address, place.store))))
-        wanted = [address_key(join.generation, rank) for rank in range(join.world_size)]
-        found = self._orders.wait_for_keys(join.generation, wanted)
-        if len(found) < len(wanted):
-            raise NotMet(f"generation {join.generation} is over")
-        places = [value.decode().split() for value in found]
-        await_vacancy(self._folders.locks, join.generation)
-        self._link.meetings.arrive(START)
-        self._wait(START)
-        return contract.of_rank(
-            self._plan, join, str(self._folders.error_file)
-        ) | contract.of_generation(join, places[0][1], [one[0] for one in places])
+    def _exchange(self, own: Offer) -> list[Offer]:
+        """Those of all ranks, however long they take: the coordinator decides what is too long."""
+        join, around = self._join, self._around
+        prefix = rendezvous_prefix(join.generation)
+        keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]
+        around.orders.feed(keys[join.rank], own.encode())
+        around.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
+        while (found := around.orders.published(keys)) is None:
+            self._check_start()
+            around.alarm.wait(LOOK_S)
+        return [Offer.decode(value) for value in found]
 
-    def _publish(self, value: str) -> None:
-        key = address_key(self._join.generation, self._join.rank)
-        self._orders.feed(key, value.encode())
-        self._link.send(Rendezvous(key=key, value=value.encode()))
+    def _start(self, late: dict[str, str]) -> tuple[Program, Observer]:
+        join, keeper = self._join, self._keeper
+        log = Path(self._around.plan.log_path)
+        observer = Observer(self.progress, log, keeper.folder.path, reads=join.rank == 0)
+        program = keeper.start(join, late)
+        observer.begin(program)
+        self._observer = observer
+        keeper.folder.watch(join, program.pid, observer.steps)
+        self._relay.begin(join)
+        files = "its own files" if keeper.folder.saved else "scratch"
+        how = "after a cold start" if program.is_cold else "in standby processes"
+        self.status.mark(restored_at=host_time(), source=f"{files}, {how}")
+        return program, observer
 
-    def _wait(self, barrier: str) -> None:
-        """Wait for all ranks, however long they take: the coordinator decides what is too long.
+    def _check(self) -> None:
+        if self._around.orders.is_over(self._join.generation):
+            raise NotMet(f"generation {self._join.generation} is over")
 
-        Raises:
-            NotMet: the generation is over.
-        """
-        while True:
-            if self._orders.is_over(self._join.generation):
-                raise NotMet(f"generation {self._join.generation} is over")
-            try:
-                self._link.meetings.wait(barrier, MEET_S)
-                return
-            except BarrierTimeout as error:
-                say(str(error))
+    def _check_start(self) -> None:
+        self._check()
+        # Later on there may be survivors, whose steps can only be saved once all ranks have met.
+        if self._around.orders.is_to_end(self._join.generation) and self._join.generation == 1:
+            raise _Stopped
 
-    def _start(self, told: Mapping[str, str]) -> Program:
-        again = self._join.generation > 1
-        return programs.start(self._plan, self._folders, self._join.generation, told, again=again)
+    def _while_preparing(self) -> None:
+        self._check_start()
+        self.status.prepares()
 
     # --- while it runs -----------------------------------------------------------------------------------------
 
-    def _watch(self, program: Program) -> WorkerOutcome | Left:
-        generation, orders = self._join.generation, self._orders
-        while True:
-            self._alarm.wait(LOOK_S)
-            exit_code = program.exit_code()
-            if orders.is_over(generation):
-                return Left(f"the agent ended generation {generation}")
-            if exit_code is not None:
-                return self._ended(program, exit_code)
-            if orders.is_to_end(generation):
-                return self._end_in_order(program)
+    def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Left:
+        around = self._around
+        while (exit_code := program.exit_code()) is None:
+            self._look(observer)
+            self._check()
+            if broken := self._relay.broken:
+                return Left(broken)
+            if around.orders.is_to_end(self._join.generation):
+                return self._end_in_order(program, observer)
+            self._keeper.tend_standby(self.progress.stepped_s)
+            # Only the first step is urgent.
+            urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
+            around.alarm.wait(LOOK_S, urgent)
+        if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
+            return self._failed(program, observer, exit_code)
+        return self._finish(observer, exit_code, stopped=exit_code != 0)
 
-    def _ended(self, program: Program, exit_code: int) -> WorkerOutcome | Left:
-        """The script ended by itself."""
-        if exit_code == 0:
-            return self._outcome()
-        output = end_of_file(Path(self._plan.log_path), program.log_begins)
-        end = end_of(exit_code, host_time(), self._folders.error_file, output)
+    def _look(self, observer: Observer, *, final: bool = False) -> None:
+        around, reserve = self._around, self._keeper.reserve
+        keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
+        loop = self._relay.progress
+        if loop is not None:
+            stepped = loop.marks is not None and loop.marks.stepped_at is not None
+            self.progress.follow(loop.step, time.monotonic() if stepped else None)
+        observer.look(reserve.pids, final=final)
+        joins = self._relay.attached and (loop is None or loop.phase in _JOINING)
+        self.status.runs(observer, loop, reserve.fact, joins=joins)
+        for key in keys:
+            around.link.send(key)
+
+    def _end_in_order(self, program: Program, observer: Observer) -> WorkerOutcome:
+        """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
+        keeper = self._keeper
+        keeper.reserve.dismiss("the script was stopped")
+        if not self._relay.attached:
+            keeper.terminate()
+        ends_s = time.monotonic() + GRACE_S
+        while not keeper.has_terminated() and not self._relay.broken:
+            self._check()
+            if time.monotonic() >= ends_s:
+                say(f"distroml: the script was asked to end {GRACE_S:g} s ago, and is killed")
+                break
+            self._look(observer)
+            self._around.alarm.wait(LOOK_S)
+        return self._finish(observer, program.exit_code(), stopped=True)
+
+    # --- when it has ended -------------------------------------------------------------------------------------
+
+    def _failed(self, program: Program, observer: Observer, exit_code: int) -> Left:
+        self._keeper.folder.pause()
+        end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
+        self._look(observer)
+        self._kill()
+        if exit_code > 0:
+            self._keeper.folder.leave_failed()
         return Left("its script failed", end)
 
-    def _end_in_order(self, program: Program) -> WorkerOutcome | Left:
-        """Have the script end in good order: it may save its state before."""
-        generation, orders = self._join.generation, self._orders
-        program.terminate()
-        ends_s = time.monotonic() + GRACE_S
-        while program.exit_code() is None and not orders.is_over(generation):
-            if time.monotonic() >= ends_s:
-                say(f"the script did not end within {GRACE_S:g} s of SIGTERM, and is killed")
-                break
-            self._alarm.wait(LOOK_S)
-        return self._outcome(stopped=True)
+    def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
+        keeper = self._keeper
+        keeper.folder.pause()
+        self._look(observer, final=True)
+        self.status.finishes()
+        keeper.reserve.dismiss("the script had ended")
+        self._kill()
+        keeper.folder.finish(self._check, whole=exit_code == 0)
+        return self._outcome(stopped=stopped)
 
-    def _outcome(self, *, stopped: bool = False) -> WorkerOutcome:
+    def _parks(self) -> bool:
+        began_s = time.monotonic()
+        while self._relay.attached:
+            if self._relay.await_parked(self._join.generation, LOOK_S):
+                return True
+            if self._observer is None:
+                break
+            self._observer.look(self._keeper.reserve.pids)
+            idle_since_s = max(began_s, self._observer.busy_s)
+            if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
+                say("distroml: the script does not come to the end of its step, and is killed")
+                break
+        return False
+
+    def _kill(self) -> None:
+        if self._observer is not None:
+            self._observer.end()
+        self._keeper.kill()
+        self._relay.detach()
+
+    def _outcome(self, *, stopped: bool) -> WorkerOutcome:
         return WorkerOutcome(
-            step=self.step,
+            step=self.progress.step,
             epoch=0,
             state_digest="",
             sample_digest="",
-            metrics={},
+            metrics=first_of(self.progress.latest, MAX_METRIC_NAMES),
             stopped=stopped,
             checkpoint_step=None,
+            alone=self.progress.alone,
         )
-
-    # --- telling -----------------------------------------------------------------------------------------------
-
-    def _mark(self, **marks: object) -> None:
-        self._marks = msgspec.structs.replace(self._marks, **marks)
-
-    def _tell(self, phase: WorkerPhase) -> None:
-        self._phase = phase
-        self._link.phase(self._position(), self._marks)
-
-    def _position(self) -> Position:
-        pid = self._program.pid if self._program is not None else None
-        return Position(self._join.generation, self._phase, self.step, 0, program_pid=pid)

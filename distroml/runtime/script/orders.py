@@ -66,13 +66,11 @@ class Orders:
             }
             return self._newest
 
-    def wait_for_keys(self, generation: int, wanted: list[str]) -> list[bytes]:
-        """What the ranks published under these keys; less where the generation is over."""
+    def published(self, wanted: list[str]) -> list[bytes] | None:
+        """What the ranks published under these keys; None while one is missing."""
         with self._changed:
-            self._changed.wait_for(
-                lambda: self.is_over(generation) or all(key in self._keys for key in wanted)
-            )
-            return [self._keys[key] for key in wanted if key in self._keys]
+            found = [self._keys[key] for key in wanted if key in self._keys]
+        return found if len(found) == len(wanted) else None
 
     def feed(self, key: str, value: bytes) -> None:
         """A key that this rank itself publishes."""
@@ -88,9 +86,9 @@ class Orders:
         return self._stop or self._vacated == generation
 
     def _end(self, generation: int, reason: str) -> None:
-        for number in range(self._over + 1, generation + 1):
+        before, self._over = self._over, max(self._over, generation)
+        for number in range(before + 1, generation + 1):
             self.ended(number, reason)
-        self._over = max(self._over, generation)
 
 
 def _generation_of(key: str) -> int:

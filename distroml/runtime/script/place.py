@@ -6,11 +6,35 @@ port to itself, for frameworks that make their own server: the worker holds it, 
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import socket
 from datetime import timedelta
 from typing import Any
 
+import msgspec
+from msgspec import Struct
+
 STORE_TIMEOUT_S = 60.0
+SIOCGIFADDR = 0x8915
+
+
+class Offer(Struct, frozen=True, array_like=True):
+    """What each rank publishes as a generation begins."""
+
+    address: str
+    """``host:port`` that it has to itself."""
+    store: str
+    """That of torch's store; empty where another rank's worker has it."""
+    saved_step: int
+    """At which step it last knew a script to have saved."""
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Offer:
+        return msgspec.json.decode(data, type=cls)
 
 
 class Place:
@@ -24,12 +48,11 @@ class Place:
         self._host = f"[{host}]" if ":" in host else host
         self._reserved = _reserve(host)
         self._store: Any = None
-        self.address = f"{self._host}:{self._reserved.getsockname()[1]}"
-        """To itself."""
-        self.store = ""
-        """Of torch's store; empty where another rank's worker has it."""
-        if keeps_store:
-            self.store = f"{self._host}:{self._open_store(host)}"
+        self._store_address = f"{self._host}:{self._open_store(host)}" if keeps_store else ""
+
+    def offer(self, saved_step: int) -> Offer:
+        address = f"{self._host}:{self._reserved.getsockname()[1]}"
+        return Offer(address, self._store_address, saved_step)
 
     def close(self) -> None:
         """Offer nothing any more."""
@@ -53,10 +76,25 @@ class Place:
         return port
 
 
+def interface_of(host: str) -> str | None:
+    """The network interface whose first IPv4 address this is; None where there is none."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+        wanted = socket.inet_aton(socket.gethostbyname(host))
+        for _, name in socket.if_nameindex():
+            with contextlib.suppress(OSError):
+                if (
+                    fcntl.ioctl(asking, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24]
+                    == wanted
+                ):
+                    return name
+    return None
+
+
 def _reserve(host: str) -> socket.socket:
     """A port that nobody else gets, and at which a server of the same user can listen all the same."""
     reserved = socket.socket(_family(host), socket.SOCK_STREAM)
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reserved.bind((host, 0))
     return reserved
 

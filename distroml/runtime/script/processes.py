@@ -11,7 +11,8 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
+from pathlib import Path
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -36,19 +37,29 @@ def die_with_parent() -> None:
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
-def descendants(root: int, but_for: Iterable[int] = ()) -> list[int]:
-    """All processes below ``root``, without those in ``but_for`` and what is below them."""
-    spared = set(but_for)
-    children: dict[int, list[int]] = {}
-    for pid, parent in _parents():
-        children.setdefault(parent, []).append(pid)
-    found, left = [], [root]
+def descendants(but_for: Iterable[int] = ()) -> list[int]:
+    """All processes below this one, without those in ``but_for`` and what is below them."""
+    spared, children_of = set(but_for), _children_finder()
+    found, left = [], [os.getpid()]
     while left:
-        for pid in children.get(left.pop(), ()):
-            if pid not in spared:
-                found.append(pid)
-                left.append(pid)
+        children = [pid for pid in children_of(left.pop()) if pid not in spared]
+        found += children
+        left += children
     return found
+
+
+def send(pids: Iterable[int], number: int) -> None:
+    """Signal those of these processes that are still there."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def reap(pids: Iterable[int]) -> None:
+    """Let go of those that have ended and are children of this process."""
+    for pid in pids:
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)
 
 
 def end_all(but_for: Iterable[int] = ()) -> None:
@@ -59,26 +70,56 @@ def end_all(but_for: Iterable[int] = ()) -> None:
     """
     spared = tuple(but_for)
     deadline_s = time.monotonic() + END_TIMEOUT_S
-    while pids := descendants(os.getpid(), spared):
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, os.WNOHANG)
-        if time.monotonic() >= deadline_s:
-            named = ", ".join(map(str, pids[:8]))
-            raise StillThere(
-                f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
-            )
-        time.sleep(LOOK_S)
+    while pids := descendants(spared):
+        send(pids, signal.SIGKILL)
+        while pids := [pid for pid in pids if os.path.exists(f"/proc/{pid}")]:
+            if time.monotonic() >= deadline_s:
+                named = ", ".join(map(str, pids[:8]))
+                raise StillThere(
+                    f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
+                )
+            time.sleep(LOOK_S)
+            reap(pids)
 
 
-def _parents() -> Iterator[tuple[int, int]]:
-    """Each process of this machine with its parent."""
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
-                _, _, after_name = file.read(512).rpartition(b") ")
-                fields = after_name.split(maxsplit=2)
-                if len(fields) > 1:
-                    yield int(name), int(fields[1])
+def processor_s(pids: Iterable[int]) -> float:
+    """Processor time that these processes have used, with their children that have ended."""
+    ticks = sum(int(field) for pid in pids for field in _status(pid)[11:15])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def own_memory_bytes(pid: int) -> int:
+    """What a process holds beside files, such as libraries, that others have mapped too."""
+    pages = _read(Path(f"/proc/{pid}/statm")).split()
+    return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0
+
+
+def _children_finder() -> Callable[[int], Iterable[int]]:
+    """Most kernels list a process's children. With others, all processes of the machine must be read."""
+    if os.path.exists("/proc/thread-self/children"):
+        return _listed_children
+    children: dict[int, list[int]] = {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        if fields := _status(pid):
+            children.setdefault(int(fields[1]), []).append(pid)
+    return lambda pid: children.get(pid, ())
+
+
+def _listed_children(pid: int) -> list[int]:
+    try:
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except OSError:
+        return []
+    return [int(child) for thread in threads for child in _read(thread / "children").split()]
+
+
+def _status(pid: int) -> list[bytes]:
+    """The fields of ``/proc/PID/stat`` behind the name; none where the process is gone."""
+    return _read(Path(f"/proc/{pid}/stat")).rpartition(b") ")[2].split()
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return b""

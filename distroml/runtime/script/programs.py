@@ -1,52 +1,137 @@
-"""Starts a worker's script as a process of its own, with its files and its lock."""
+"""One start of a script: its process, with the files through which it and its worker hear of each other."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
+import shutil
 import signal
 import subprocess
-import sys
-import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.control.messages import WorkerPlan
-from distroml.runtime.script import contract
-from distroml.runtime.script.processes import die_with_parent
+from distroml.runtime.script.contract import LATE
+from distroml.runtime.script.inside import line
+from distroml.runtime.script.news import News, NewsPipe, Started, Waits
+from distroml.runtime.script.processes import die_with_parent, send
 from distroml.runtime.script.tenancy import Tenancy
-from distroml.spec_scripts import command_of
+
+_STARTUP: Final = str(Path(line.__file__).with_name("startup"))
+_PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
 
 
-class Folders:
-    """Where a run's script works on this node, and what belongs to its workers there."""
+class Launch(Struct, frozen=True):
+    """All that a process is started with, but for what is new in each generation."""
 
-    def __init__(self, run_dir: Path, worker: int) -> None:
-        self.files = run_dir / "files"
-        """The script's working directory; all ranks of this node share it."""
-        self.locks = run_dir / "locks"
-        self.own = run_dir / "workers" / str(worker)
-        """What is this worker's alone."""
+    command: list[str]
+    environment: dict[str, str]
+    folder: Path
 
-    def make(self) -> None:
-        for folder in (self.files, self.locks, self.own):
-            folder.mkdir(parents=True, exist_ok=True)
 
-    @property
-    def error_file(self) -> Path:
-        return self.own / "error.json"
+class StandbyOrders(Struct, frozen=True, kw_only=True):
+    """What ``inside.gate`` and ``inside.fence`` need to know."""
+
+    command: list[str]
+    code: list[str]
+    """Files in the folder that were submitted."""
+    late: tuple[str, ...] = LATE
+    log: int
+    """Descriptor to which its output goes once it is released."""
+    imports: int
+    """Descriptor of what the running script has imported."""
 
 
 class Program:
-    """A running script."""
+    """A script's process, from ``start`` or ``stand_by`` on. Call those in the main thread, with which it dies.
 
-    def __init__(self, pid: int, log_begins: int) -> None:
-        self.pid = pid
-        self.log_begins = log_begins
-        """Size of the log when it started."""
-        self.began_s = time.monotonic()
+    Args:
+        root: where the run's programs have their directories.
+    """
+
+    def __init__(self, launch: Launch, root: Path) -> None:
+        self.launch = launch
+        self.tenancy = Tenancy(root)
+        self.pipe = NewsPipe(self.file(line.PIPE))
+        self.pid = 0
+        self.is_cold = True
+        """Whether it had yet to get ready when it became a rank."""
+        self.can_be_fenced = False
+        """Whether it is Python from its first moment on, and has loaded ``inside``."""
+        self.waits_before = ""
+        """What it was about to do when it came to its gate."""
+        self._unheard: list[News] = []
+        self._gate: int | None = None
         self._exit_code: int | None = None
+
+    def file(self, name: str) -> Path:
+        return self.tenancy.directory / name
+
+    @property
+    def error_file(self) -> Path:
+        return self.file("error.json")
+
+    def start(self, generation: int, late: Mapping[str, str]) -> None:
+        """Have it be a rank of a generation: let it go on where it stands by, or else run it.
+
+        Raises:
+            InvalidSpec: there is no such command or file.
+            OSError: there is no room for a process.
+        """
+        self.tenancy.begin(generation)
+        gate, self._gate = self._gate, None
+        if gate is None:
+            self._spawn(late)
+            return
+        self.is_cold = not self.waits_before
+        if self.is_cold:
+            send([self.pid], signal.SIGURG)  # calls it to the gate, wherever it is
+        send([self.pid], signal.SIGCONT)
+        with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
+            pipe.write(msgspec.json.encode(late))
+
+    def stand_by(self, running: Program, code: Collection[str]) -> None:
+        """Run it as far as its fence lets it, to follow ``running``.
+
+        Raises:
+            InvalidSpec, OSError: as for ``start``.
+        """
+        waiting, self._gate = os.pipe()
+        with (
+            open(waiting, "rb"),
+            open(os.dup(1), "ab") as log,
+            running.file(line.IMPORTS).open("rb") as imports,
+            self.file(line.HELD_OUTPUT).open("ab") as held,
+        ):
+            orders = StandbyOrders(
+                command=self.launch.command,
+                code=list(code),
+                log=log.fileno(),
+                imports=imports.fileno(),
+            )
+            self.file(line.ORDERS).write_bytes(msgspec.json.encode(orders))
+            passed = (waiting, orders.log, orders.imports)
+            self._spawn({line.GATE: str(waiting)}, pass_fds=passed, stdout=held, stderr=held)
+
+    def news(self) -> list[News]:
+        """What it has told since the last call."""
+        self.listen()
+        told, self._unheard = self._unheard, []
+        return told
+
+    def listen(self) -> None:
+        """Take note of what it tells of its process, and keep all of it for ``news``."""
+        for one in self.pipe.read():
+            self._unheard.append(one)
+            if isinstance(one, Started):
+                self.can_be_fenced |= one.pid == self.pid and _is_python(self.launch)
+            elif isinstance(one, Waits):
+                self.waits_before = one.before
 
     def exit_code(self) -> int | None:
         """As of ``subprocess``; None while it runs."""
@@ -57,61 +142,78 @@ class Program:
                     self._exit_code = os.waitstatus_to_exitcode(status)
         return self._exit_code
 
-    def terminate(self) -> None:
-        """Ask it to end in good order."""
-        if self.exit_code() is None:
-            os.kill(self.pid, signal.SIGTERM)
+    def close(self) -> None:
+        """Remove its files, once its processes are gone."""
+        if self._gate is not None:
+            os.close(self._gate)
+        self.pipe.close()
+        self.tenancy.end()
+
+    def _spawn(self, variables: Mapping[str, str], **options: Any) -> None:
+        launch = self.launch
+        _check_file(launch)
+        path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
+        own = {
+            line.DIRECTORY: str(self.tenancy.directory),
+            "PWD": str(launch.folder),
+            "PYTHONPATH": os.pathsep.join(path),
+            "TORCHELASTIC_ERROR_FILE": str(self.error_file),
+        }
+        try:
+            process = subprocess.Popen(
+                launch.command,
+                cwd=launch.folder,
+                env={**launch.environment, **own, **variables},
+                stdin=subprocess.DEVNULL,
+                preexec_fn=die_with_parent,
+                **options,
+            )
+        except OSError as error:
+            if error.filename != launch.command[0]:
+                raise
+            raise InvalidSpec(_cannot_run(launch, error), field="script") from None
+        process.returncode = 0  # its end is awaited here, not by the library
+        self.pid = process.pid
 
 
-def start(
-    plan: WorkerPlan, folders: Folders, generation: int, told: Mapping[str, str], *, again: bool
-) -> Program:
-    """Start the script as a rank of a generation.
+def _first_line(launch: Launch) -> bytes | None:
+    """Of the file that is run; None where there is no such file."""
+    name = launch.command[0]
+    found = name if os.sep in name else shutil.which(name, path=launch.environment.get("PATH"))
+    with contextlib.suppress(OSError), (launch.folder / (found or "")).open("rb") as file:
+        return file.readline(256)
+    return None
 
-    Args:
-        told: what the ranks are told (``contract``).
-        again: whether it has run before and saved something.
 
-    Raises:
-        InvalidSpec: there is no such command or file.
-        OSError: there is no room for a process.
-    """
-    words = command_of(plan.spec.script or "")
-    if again:
-        words += command_of(plan.spec.on_restart)
-    command = contract.command(words, sys.executable)
-    _check_file(command, folders.files)
-    folders.error_file.unlink(missing_ok=True)
-    tenancy = Tenancy(folders.locks, str(plan.worker), generation)
-    try:
-        process = subprocess.Popen(
-            command,
-            cwd=folders.files,
-            env=contract.environment(plan, os.environ, sys.executable, told),
-            stdin=subprocess.DEVNULL,
-            pass_fds=(tenancy.descriptor,),
-            preexec_fn=die_with_parent,  # called from the main thread, which lives as long as this process
+def _is_python(launch: Launch) -> bool:
+    """A shell that ends with ``exec python`` is not: nothing would hold back what it does before."""
+    first = _first_line(launch) or b""
+    named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
+    return any(_PYTHON.match(os.path.basename(word)) for word in (launch.command[0], *named))
+
+
+def _cannot_run(launch: Launch, error: OSError) -> str:
+    name, first = launch.command[0], _first_line(launch)
+    if first is None and _PYTHON.match(os.path.basename(name)):
+        return f"script: this node has no '{name}'. Install that Python on all nodes, or write 'python' for the node's own."
+    if first is None:
+        return (
+            f"script: this node has no command '{name}'. Install it on all nodes, add its package to the job's environment, "
+            "or name a file of the submitted code as ./NAME."
         )
-    except FileNotFoundError:
-        raise InvalidSpec(
-            f"script: there is no command '{command[0]}' on node '{plan.node}'.", field="script"
-        ) from None
-    except PermissionError:
-        raise InvalidSpec(
-            f"script: '{command[0]}' cannot be run on node '{plan.node}'; make it executable (chmod +x).",
-            field="script",
-        ) from None
-    finally:
-        tenancy.hand_over()
-    process.returncode = 0  # its end is awaited here, not by the library
-    return Program(process.pid, Path(plan.log_path).stat().st_size)
+    if isinstance(error, PermissionError):
+        return f"script: '{name}' is not executable; run 'chmod +x {name}' and submit it again."
+    if first.endswith(b"\r\n"):
+        return f"script: '{name}' has Windows line endings (CRLF), so its interpreter is not found; save it with LF."
+    return f"script: '{name}' cannot be run ({error.strerror}); it must begin with #! and an interpreter that the nodes have."
 
 
-def _check_file(command: list[str], folder: Path) -> None:
+def _check_file(launch: Launch) -> None:
     """Python's own message does not say where it looked."""
-    first = next((word for word in command[1:] if not word.startswith("-")), "")
-    is_python = command[0] == sys.executable and command[1:2] == [first]
-    if is_python and first.endswith(".py") and not (folder / first).exists():
+    python, *words = launch.command
+    first = next((word for word in words if word not in ("-u", "-O", "-B")), "")
+    is_file = _PYTHON.match(os.path.basename(python)) and first.endswith(".py")
+    if is_file and not (launch.folder / first).exists():
         raise InvalidSpec(
             f"script: there is no file '{first}' in the job's folder. Submit it from the directory that has the file, or "
             "name it by a path that all nodes have.",

@@ -50,7 +50,9 @@ def _checked(step: SupportsIndex) -> int:
             return number
     except TypeError:
         pass
-    raise DistroMLError(f"distroml.log was given step={step!r}; a step is a whole number from 0 on.")
+    raise DistroMLError(
+        f"distroml.log was given step={step!r}; a step is a whole number from 0 on."
+    )
 
 
 def _rank() -> Rank | None:

@@ -181,9 +181,13 @@ class Fence:
 
 def _paths(given: Any) -> list[str]:
     """The absolute paths among some arguments, without those that say nothing of anybody's work."""
-    named = [one or "." for one in given if one is None or isinstance(one, (str, bytes, os.PathLike))]
+    named = [
+        one or "." for one in given if one is None or isinstance(one, (str, bytes, os.PathLike))
+    ]
     paths = [os.path.abspath(os.fsdecode(one)) for one in named]
-    return [one for one in paths if not (one + os.sep).startswith(_SYSTEM) and "/__pycache__" not in one]
+    return [
+        one for one in paths if not (one + os.sep).startswith(_SYSTEM) and "/__pycache__" not in one
+    ]
 
 
 def _is_directory(path: str) -> bool:

@@ -74,7 +74,9 @@ class Imports:
             if not goes_on():
                 return
             if name not in sys.modules:
-                with contextlib.suppress(Exception):  # it failed there too, or will say so in its turn
+                with contextlib.suppress(
+                    Exception
+                ):  # it failed there too, or will say so in its turn
                     if self._may_run_ahead(name, stage):
                         importlib.import_module(name)
 

@@ -119,7 +119,9 @@ class Rank:
         self._stepped.add(id(optimizer))
 
 
-def _create_store(create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any) -> Any:
+def _create_store(
+    create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
+) -> Any:
     """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
     if str(port) != os.environ.get("DISTROML_STORE_PORT"):
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
@@ -137,4 +139,6 @@ def _steps_of(optimizer: Any) -> int | None:
 def _is_compiling() -> bool:
     import torch
 
-    return hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()
+    return (
+        hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()
+    )

@@ -1,0 +1,24 @@
+"""Finds and kills processes by a variable that they inherited, wherever in the tree of processes they have ended up."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+
+MARK = "DISTROML_PROGRAM"
+"""Every process of a script has it: a directory that belongs to one start of that script."""
+
+
+def kill_marked(directory: Path) -> list[int]:
+    """Kill all processes whose mark is this directory or lies in it; returns them. They may take a moment to be gone."""
+    mark = os.fsencode(f"{MARK}={directory}/")
+    killed = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            variables = Path(f"/proc/{name}/environ").read_bytes().split(b"\0")
+            if any((variable + b"/").startswith(mark) for variable in variables):
+                os.kill(int(name), signal.SIGKILL)
+                killed.append(int(name))
+    return killed

@@ -1,0 +1,77 @@
+"""What is judged differently where the ranks run a script: its failures and its end. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from distroml.model import FailureKind
+from distroml.reports import WorkerOutcome, WorkerPhase
+from distroml.runtime.coordinator.decisions import Running
+from distroml.runtime.coordinator.evidence import Blame, ranks_text
+
+MISCONFIGURED_EXIT = 78
+"""``EX_CONFIG`` of sysexits.h: with it a script says that it would only fail again."""
+_LEFT_EARLY = (
+    "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
+    "every collective: look for an exit or return that only some of them reach"
+)
+
+
+def explained(run: Running, verdict: Blame) -> Blame:
+    """Where ranks only missed their peers after one had ended as if all was well, that one is to blame."""
+    done = sorted(
+        rank
+        for rank, fact in run.ranks.items()
+        if fact.outcome is not None or fact.phase is WorkerPhase.FINISHING
+    )
+    stopped = any(fact.stopped_s > 0 for fact in run.ranks.values())
+    missed = verdict.echoes_only or (verdict.cause.kind is FailureKind.HANG and not stopped)
+    if not done or not missed or run.generation.vacated:
+        return verdict
+    node = next(member.node for member in run.generation.members if member.rank == done[0])
+    cause = replace(
+        verdict.cause,
+        kind=FailureKind.EXIT,
+        rank=done[0],
+        node=node,
+        pid=None,
+        exit_code=0,
+        signal=None,
+        error=_LEFT_EARLY,
+    )
+    return replace(
+        verdict,
+        cause=cause,
+        collateral=tuple(sorted(run.ranks.keys() - set(done))),
+        reason=f"the script of {ranks_text(done[:8])} {_LEFT_EARLY}",
+        echoes_only=False,
+    )
+
+
+def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
+    """Why no retry can help, where an exit code shows that; None where one may.
+
+    A rank may leave early once because it was sent SIGTERM, which many scripts answer so.
+    """
+    job, cause = run.job, verdict.cause
+    before = job.incidents[-1] if job.incidents else None
+    stuck = before and before.cause.error == cause.error and highest_step <= before.highest_step + 1
+    if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == _LEFT_EARLY and stuck):
+        return verdict.reason
+    return None
+
+
+def completed_text(outcomes: Mapping[int, WorkerOutcome]) -> str:
+    """How a script has ended that exited with code 0 on all ranks."""
+    count, step = len(outcomes), outcomes[min(outcomes)].step
+    told = "its script has ended"
+    told += f" on all {count} workers" if count > 1 else ""
+    told += f" at step {step}" if step else ""
+    if count > 1 and all(outcome.alone for outcome in outcomes.values()):
+        told += (
+            ", but it never called init_process_group, so each worker ran by itself. To train one model together, "
+            "call torch.distributed.init_process_group or distroml.elastic; else use --workers 1"
+        )
+    return told

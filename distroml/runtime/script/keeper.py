@@ -1,0 +1,116 @@
+"""A worker's processes from one generation to the next: its script, the standby process, and what both are started with."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from distroml.launchers import LOCAL_RANK
+from distroml.runtime.control.console import say
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.environments.secrets import secrets_of
+from distroml.runtime.environments.venvs import interpreter_for
+from distroml.runtime.folder.code import unpack_code
+from distroml.runtime.folder.working import Folder
+from distroml.runtime.script import contract
+from distroml.runtime.script.place import interface_of
+from distroml.runtime.script.processes import descendants, end_all, reap, send
+from distroml.runtime.script.programs import Launch, Program
+from distroml.runtime.script.standby import Reserve
+from distroml.runtime.script.tenancy import await_vacancy
+from distroml.spec_scripts import command_of, variables_of
+
+
+class Keeper:
+    """Starts and ends them; for the main thread."""
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
+        self._plan, self._link = plan, link
+        self._root = Path(plan.run_dir) / "programs"
+        self._python = ""
+        self._variables: dict[str, str] = {}
+        self._next: Launch | None = None
+        self.folder = Folder(plan, link)
+        self.reserve = Reserve(self._root, wanted=plan.spec.standby)
+        self.program: Program | None = None
+        """The script. One that uses ``distroml.elastic`` stays between generations."""
+
+    def install(self, check: Callable[[], None]) -> None:
+        """Get the job's secrets and packages, once; what ``check`` raises ends that.
+
+        Raises:
+            DistroMLError: they cannot be had.
+        """
+        if self._python:
+            return
+        plan = self._plan
+        own = variables_of(plan.spec.env) | secrets_of(plan)
+        code = unpack_code(plan, self._link, check) if plan.spec.environment else self.folder.path
+        self._python = interpreter_for(plan, code, check)
+        self._variables = contract.inherited(os.environ, self._python) | own
+
+    def prepare(self, join: Join, check: Callable[[], None]) -> None:
+        """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
+        await_vacancy(self._root, join.generation, check)
+        self.folder.prepare(join, check)
+
+    def start(self, join: Join, late: Mapping[str, str]) -> Program:
+        """Have the script be this rank: the one that has survived, else the standby process, else a new one.
+
+        Raises:
+            InvalidSpec: there is no such command or file.
+        """
+        self._next = self._launch(join, again=True)
+        if self.program is not None:
+            self.program.tenancy.begin(join.generation)
+            return self.program
+        restarts = join.generation > 1
+        launch = self._launch(join, again=restarts and self.folder.saved)
+        prepared, why_cold = self.reserve.take(launch)
+        if restarts:
+            how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
+            say(f"distroml: {how}")
+        self.program = prepared or Program(launch, self._root)
+        self.program.start(join.generation, late)
+        return self.program
+
+    def tend_standby(self, stepped_s: float | None) -> None:
+        if self.program is not None and self._next is not None:
+            self.reserve.tend(self.program, self._next, self.folder.code, stepped_s)
+
+    def terminate(self) -> None:
+        """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""
+        if self.program is not None and self.program.exit_code() is None:
+            alone = self.program.can_be_fenced
+            send([self.program.pid] if alone else descendants(self.reserve.pids), signal.SIGTERM)
+
+    def has_terminated(self) -> bool:
+        """Whether all processes have ended that ``terminate`` has asked."""
+        if self.program is not None and self.program.exit_code() is None:
+            return False
+        reap(descendants(self.reserve.pids))
+        return bool(self.program and self.program.can_be_fenced) or not descendants(
+            self.reserve.pids
+        )
+
+    def kill(self) -> None:
+        """End the script and all that it has started; the standby process stays.
+
+        Raises:
+            StillThere: something does not end.
+        """
+        end_all(but_for=self.reserve.pids)
+        program, self.program = self.program, None
+        if program is not None:
+            program.close()
+
+    def _launch(self, join: Join, *, again: bool) -> Launch:
+        spec = self._plan.spec
+        words = command_of(spec.script or "") + command_of(spec.on_restart if again else "")
+        words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
+        usual = contract.defaults(join, interface_of(join.host))
+        environment = usual | self._variables | contract.of_rank(self._plan, join)
+        return Launch(contract.command(words, self._python), environment, self.folder.path)

@@ -1,0 +1,141 @@
+"""How far a script has got, from what it tells, prints and writes. Pure.
+
+An optimizer says that a step was made, but not always which one: a script that resumes goes on from a step that only it knows. The
+best source counts: the optimizer's own number, then the step at which the script last saved, then the first step that it names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+
+from distroml.reports import StepTiming
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
+from distroml.runtime.script.metrics import Reading
+from distroml.runtime.script.news import Loaded, Logged, Meets, Met, News, Saved, Started, Stepped
+from distroml.runtime.script.telling import LAST_STEP
+from distroml.runtime.training.metrics import first_of
+from distroml.runtime.training.timing import StepClock
+
+MAX_NAMES = 1024
+
+
+class Source(IntEnum):
+    """Where a metric comes from. A name belongs to the best source that has given it: printed values are rounded."""
+
+    LINES = 1
+    TENSORBOARD = 2
+    LOG = 3
+
+
+class ScriptProgress:
+    """Of one rank in one generation.
+
+    Args:
+        saved_step: at which step a rank last saved something, as far as a worker saw it.
+        restarted: whether the script may go on from an earlier start.
+    """
+
+    def __init__(self, saved_step: int = 0, *, restarted: bool = False) -> None:
+        self.step = 0
+        self.saved_step = saved_step
+        self.resume_step: int | None = None
+        """From where it went on; None where nothing shows that."""
+        self.stepped_s: float | None = None
+        """When (monotonic) it made its first step."""
+        self.meets_since_s: float | None = None
+        self.counted = False
+        """Whether each of its steps is seen."""
+        self.timing: StepTiming | None = None
+        self.latest: dict[str, float] = {}
+        self._restarted = restarted
+        self._is_python = self._met = self._loaded = False
+        self._last_step_s = 0.0
+        self._clock = StepClock()
+        self._sources: dict[str, Source] = {}
+        self._calls: dict[str, int] = {}
+        self._pending: dict[int, dict[str, float]] = {}
+
+    @property
+    def alone(self) -> bool:
+        """Whether it is known not to have met the other ranks."""
+        return self._is_python and not self._met
+
+    def hear(self, told: Iterable[News], now_s: float) -> None:
+        """Take what the script's processes have told."""
+        for one in told:
+            match one:
+                case Stepped():
+                    self._on_step(one)
+                case Logged(step=step, name=name, value=value):
+                    self._add(Source.LOG, step, {name: value}, now_s)
+                case Started():
+                    self._is_python = True
+                case Meets():
+                    self.meets_since_s = now_s
+                case Met():
+                    self._met, self.meets_since_s = True, None
+                case Saved() if self.counted:
+                    self.saved_step = self.step
+                case Loaded():
+                    self._loaded = True
+        self.timing = self._clock.timing()
+
+    def read(self, source: Source, readings: Iterable[Reading], now_s: float) -> None:
+        """Take what it has printed or written."""
+        for one in readings:
+            if one.step is None or 0 <= one.step <= LAST_STEP:
+                self._add(source, one.step, one.values, now_s)
+
+    def follow(self, step: int, stepped_s: float | None) -> None:
+        """Take the word of a loop that counts for itself (``distroml.elastic``)."""
+        self.step, self.counted, self._met, self._restarted = step, True, True, False
+        self.stepped_s = self.stepped_s or stepped_s
+
+    def records(self, at: float) -> list[MetricRecord]:
+        """The metrics since the last call."""
+        pending, self._pending = self._pending, {}
+        return [
+            MetricRecord(step, 0, at, first_of(values, MAX_METRIC_NAMES))
+            for step, values in pending.items()
+        ]
+
+    def _on_step(self, told: Stepped) -> None:
+        if self.counted:
+            self._clock.add(max(0.0, told.monotonic_s - self._last_step_s), 0.0, 0.0, 0.0)
+        else:
+            self.counted, self.stepped_s = True, told.monotonic_s
+            if told.step:
+                self.resume_step = told.step - 1
+            elif self._loaded and self.saved_step:
+                self.resume_step = self.saved_step
+            self.step = self.resume_step or 0
+        self.step += 1
+        self._last_step_s = told.monotonic_s
+
+    def _add(
+        self, source: Source, step: int | None, values: Mapping[str, float], now_s: float
+    ) -> None:
+        if step is not None:
+            self._on_named(step, now_s)
+        for name, value in values.items():
+            known = self._sources.get(name)
+            if source < (known or source) or (known is None and len(self._sources) >= MAX_NAMES):
+                continue
+            self._sources[name], self.latest[name] = source, value
+            at = self._present_step(name) if step is None else step
+            self._pending.setdefault(at, {})[name] = value
+
+    def _on_named(self, step: int, now_s: float) -> None:
+        if not self.counted:
+            self.step = max(self.step, step)
+            self.stepped_s = self.stepped_s or now_s
+        elif self._restarted and self.resume_step is None:
+            self.step = max(self.step, step)
+
+    def _present_step(self, name: str) -> int:
+        """Without any steps, the values of a metric are numbered as they come."""
+        if self.step or self.counted:
+            return self.step
+        self._calls[name] = self._calls.get(name, -1) + 1
+        return self._calls[name]

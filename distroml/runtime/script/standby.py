@@ -1,0 +1,145 @@
+"""The process that a worker keeps ready: the next start of its script, held back before its first effect (``inside.fence``)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Collection
+from pathlib import Path
+
+from distroml.errors import InvalidSpec
+from distroml.reports import Standby
+from distroml.runtime.control.console import say
+from distroml.runtime.script.failure import end_of_file, last_traceback
+from distroml.runtime.script.inside import line
+from distroml.runtime.script.processes import own_memory_bytes, send
+from distroml.runtime.script.programs import Launch, Program
+
+AFTER_STEP_S = 0.5
+"""It starts so long after the script's first step, so as not to slow down that of another rank."""
+AFTER_IMPORTS_S = 3.0
+"""Or, where no steps are seen, after the script has imported nothing for so long."""
+MAX_STARTS = 3
+"""In one generation, where it is killed: for want of memory, perhaps."""
+_NOT_READY = "its standby process was not ready yet"
+
+
+class Reserve:
+    """At most one standby process.
+
+    Args:
+        root: where the run's programs have their directories.
+    """
+
+    def __init__(self, root: Path, *, wanted: bool) -> None:
+        self._root, self._wanted = root, wanted
+        self._program: Program | None = None
+        self._starts = 0
+        self._why_none = "this rank's worker is new on this node" if wanted else "standby is off"
+        self.fact: Standby | None = None
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        return () if self._program is None else (self._program.pid,)
+
+    def tend(
+        self, running: Program, launch: Launch, code: Collection[str], stepped_s: float | None
+    ) -> None:
+        """Start one when it is due, and see how it gets on.
+
+        Args:
+            stepped_s: when (monotonic) the running script made its first step.
+        """
+        if self._program is not None and self._program.launch != launch:
+            self.dismiss(_NOT_READY)  # a survivor has another rank now
+            self._starts = 0
+        if self._program is not None:
+            self._look(self._program)
+        elif not self._wanted or self._starts >= MAX_STARTS:
+            return
+        elif not running.can_be_fenced:
+            self._why_none = (
+                "only a command that begins with Python, without -I, -E or -S, can stand by"
+            )
+        elif _is_due(running, stepped_s):
+            self._start(running, launch, code)
+        else:
+            self._why_none = _NOT_READY
+
+    def take(self, launch: Launch) -> tuple[Program | None, str]:
+        """The process, if it was started as the next one is to be; and why the start is cold, or nothing."""
+        if self._program is not None:
+            self._look(self._program)
+        if self._program is not None and (why := _difference(self._program.launch, launch)):
+            self.dismiss(why)
+        program, why = self._program, self._why_none
+        self._program, self.fact, self._starts = None, None, 0
+        if self._wanted:
+            self._why_none = _NOT_READY
+        if program is None:
+            return None, why
+        return program, "" if program.waits_before else _NOT_READY
+
+    def dismiss(self, why: str) -> None:
+        """End the process, if there is one."""
+        program, self._program, self.fact = self._program, None, None
+        if program is None:
+            return
+        self._why_none = why
+        if program.pid and program.exit_code() is None:
+            send([program.pid], signal.SIGKILL)
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(program.pid, 0)
+        program.close()
+
+    def _start(self, running: Program, launch: Launch, code: Collection[str]) -> None:
+        self._starts += 1
+        try:
+            self._program = Program(launch, self._root)
+            self._program.stand_by(running, code)
+        except (OSError, InvalidSpec) as error:  # training goes on without
+            self._give_up(f"its standby process could not be started: {error}")
+        else:
+            self.fact = Standby(pid=self._program.pid, ready=False)
+
+    def _look(self, program: Program) -> None:
+        was_ready = bool(program.waits_before)
+        program.listen()
+        exit_code = program.exit_code()
+        if exit_code is not None and exit_code < 0:
+            self.dismiss("its standby process was killed")
+        elif exit_code is not None:
+            error, _ = last_traceback(end_of_file(program.file(line.HELD_OUTPUT)))
+            self._give_up(f"its standby process ended by itself: {error or f'code {exit_code}'}")
+        elif not was_ready:
+            memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
+            self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
+            if ready:
+                say(
+                    f"distroml: a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
+                    f"{program.waits_before}"
+                )
+
+    def _give_up(self, why: str) -> None:
+        self.dismiss(why)
+        self._starts, self._why_none = MAX_STARTS, why
+        say(f"distroml: this rank would start cold after a failure: {why}")
+
+
+def _is_due(running: Program, stepped_s: float | None) -> bool:
+    if stepped_s is not None:
+        return time.monotonic() - stepped_s >= AFTER_STEP_S
+    try:
+        return abs(time.time() - running.file(line.IMPORTS).stat().st_mtime) >= AFTER_IMPORTS_S
+    except OSError:
+        return False
+
+
+def _difference(prepared: Launch, wanted: Launch) -> str:
+    if prepared.command != wanted.command:
+        return "the script has saved nothing yet, so it starts without on_restart"
+    if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
+        return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
+    return ""
