@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml import launchers
 from distroml.errors import UNDECODABLE, InvalidSpec
 from distroml.spec_checks import DATASET_OPTIONS as DATASET_OPTIONS
 from distroml.spec_checks import MODEL_OPTIONS as MODEL_OPTIONS
@@ -430,12 +431,21 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
 
 
 def parse_spec(body: bytes) -> JobSpec:
-    """Decode and validate a JSON job specification.
+    """Decode and validate a JSON job specification. A launcher before its script, such as torchrun, becomes fields.
 
     Raises:
         InvalidSpec: wrong JSON type, unknown field or value out of range; names the field.
         NotBuilt: a value that is known but not available in this version.
     """
+    spec = _decoded(body)
+    if spec.script is None:
+        return spec
+    document = plain_document(body)
+    make_whole(document, value_types(JobSpec, has_program=True))
+    return convert_spec(launchers.without_launcher(document)[0])
+
+
+def _decoded(body: bytes) -> JobSpec:
     try:
         spec = msgspec.json.decode(body, type=JobSpec)
         check(spec)

@@ -86,7 +86,7 @@ class Program:
         self.tenancy.begin(generation)
         gate, self._gate = self._gate, None
         if gate is None:
-            self._spawn(late)
+            self._spawn(late, preexec_fn=die_with_parent)
             return
         self.is_cold = not self.waits_before
         if self.is_cold:
@@ -116,7 +116,7 @@ class Program:
             )
             self.file(line.ORDERS).write_bytes(msgspec.json.encode(orders))
             passed = (waiting, orders.log, orders.imports)
-            self._spawn({line.GATE: str(waiting)}, pass_fds=passed, stdout=held, stderr=held)
+            self._spawn({line.GATE: str(waiting)}, preexec_fn=_become_standby, pass_fds=passed, stdout=held, stderr=held)
 
     def news(self) -> list[News]:
         """What it has told since the last call."""
@@ -165,7 +165,6 @@ class Program:
                 cwd=launch.folder,
                 env={**launch.environment, **own, **variables},
                 stdin=subprocess.DEVNULL,
-                preexec_fn=die_with_parent,
                 **options,
             )
         except OSError as error:
@@ -174,6 +173,11 @@ class Program:
             raise InvalidSpec(_cannot_run(launch, error), field="script") from None
         process.returncode = 0  # its end is awaited here, not by the library
         self.pid = process.pid
+
+
+def _become_standby() -> None:
+    die_with_parent()
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])  # kept until the fence can hear it
 
 
 def _first_line(launch: Launch) -> bytes | None:

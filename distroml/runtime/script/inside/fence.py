@@ -79,11 +79,12 @@ class Fence:
             self._replace(type(os.environ), name, self._before_variable)
         for module, names in _UNSEEN.items():
             self._imports.after(module, functools.partial(self._watch_calls, names))
-        signal.signal(signal.SIGURG, lambda *_: self._gate.wait("is ready", run_ahead=False))
         signal.signal(signal.SIGVTALRM, self._on_second_used)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
         self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
         sys.addaudithook(self._on_event)
+        signal.signal(signal.SIGURG, self._on_release)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
     # --- files, processes, the network -------------------------------------------------------------------------
 
@@ -172,6 +173,9 @@ class Fence:
     def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._gate.wait(f"calls {function.__name__}")
         return function(*arguments, **named)
+
+    def _on_release(self, *_: object) -> None:
+        self._gate.wait("is ready", run_ahead=False)
 
     def _on_second_used(self, *_: object) -> None:
         self._used_s += not callers.is_importing()

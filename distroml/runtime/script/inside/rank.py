@@ -137,7 +137,7 @@ def _steps_of(optimizer: Any) -> int | None:
 
 
 def _is_compiling() -> bool:
-    import torch
+    torch: Any = sys.modules.get("torch")
 
     return (
         hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()

@@ -1,0 +1,68 @@
+"""Which step a script is at, and to which steps its metrics belong."""
+
+import math
+
+import pytest
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside.line import PIPE, Line
+from distroml.runtime.script.inside.rank import Rank
+from distroml.runtime.script.metrics import Reading
+from distroml.runtime.script.news import Loaded, Logged, NewsPipe, Saved, Stepped
+from distroml.runtime.script.progress import ScriptProgress, Source
+from distroml.runtime.script.telling import log
+
+
+def recorded(progress):
+    return {record.step: record.values for record in progress.records(0.0)}
+
+
+@pytest.mark.parametrize(
+    ("told", "resumed", "step"),
+    [
+        ([Loaded(), Stepped(1.0, 41), Stepped(2.0)], 40, 42),
+        ([Loaded(), Stepped(1.0), Stepped(2.0)], 20, 22),
+        ([Stepped(1.0), Logged(31, "loss", 1.0), Stepped(2.0)], None, 32),
+        ([Stepped(1.0), Stepped(2.0)], None, 2),
+    ],
+    ids=["adam", "sgd from its last save", "as it says", "from scratch"],
+)
+def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
+    progress = ScriptProgress(saved_step=20, restarted=True)
+    progress.hear(told, 2.0)
+    assert (progress.resume_step, progress.step) == (resumed, step)
+    progress.hear([Saved()], 3.0)
+    assert progress.saved_step == step
+
+
+def test_printed_values_never_replace_logged_ones():
+    progress = ScriptProgress()
+    progress.hear([Stepped(1.0), Logged(None, "loss", 0.123456)], 1.0)
+    progress.read(Source.LINES, [Reading(None, {"loss": 0.12, "lr": 0.1})], 1.0)
+    assert recorded(progress) == {1: {"loss": 0.123456, "lr": 0.1}}
+
+
+def test_without_steps_no_value_replaces_another():
+    progress = ScriptProgress()
+    progress.hear([Logged(None, "score", 5.0), Logged(None, "score", 6.0)], 1.0)
+    assert recorded(progress) == {0: {"score": 5.0}, 1: {"score": 6.0}}
+
+
+def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
+    pipe, progress = NewsPipe(tmp_path / PIPE), ScriptProgress()
+    rank = Rank(Line(str(tmp_path)), None)
+    for optimizer in [object(), object()] * 3:
+        rank._after_step(optimizer)
+    (tmp_path / PIPE).write_bytes(b"\xff not ours\n")
+    rank.log({"loss": math.nan, "norm": -math.inf}, None)
+    progress.hear(pipe.read(), 0.0)
+    pipe.close()
+    assert repr(recorded(progress)) == "{3: {'loss': nan, 'norm': -inf}}"
+
+
+def test_log_checks_its_values_outside_of_a_job_too():
+    log({"val/loss": 1}, step=3, accuracy=0.5)
+    with pytest.raises(DistroMLError, match="'loss' = 'high'"):
+        log(loss="high")
+    with pytest.raises(DistroMLError, match=r"step=1\.5"):
+        log(loss=1, step=1.5)
