@@ -98,6 +98,15 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             description="leave it at 0: each worker has a GPU of its own where distributed.backend is nccl",
         ),
     ] = 0
+    nodes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_WORKERS,
+            description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
+            "more are taken where these lack room",
+        ),
+    ] = 1
 
     @property
     def fewest(self) -> int:
@@ -374,7 +383,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Meta(
             max_length=MAX_COMMAND_CHARACTERS,
             description="what is added to the script's command when it starts again after it has saved something, such as "
-            "'--init_from=resume'",
+            "'--init_from=resume'; a word with * becomes its match with the highest number",
         ),
     ] = ""
     standby: Annotated[

@@ -25,7 +25,13 @@ _FOR_ALL: Final = frozenset(
     {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority"}
 )
 _PARTS: Final = frozenset(
-    {"resources.workers", "resources.min_workers", "checkpointing.store", "checkpointing.replicas"}
+    {
+        "resources.workers",
+        "resources.min_workers",
+        "resources.nodes",
+        "checkpointing.store",
+        "checkpointing.replicas",
+    }
 )
 
 
@@ -38,7 +44,7 @@ def command_of(text: str, field: str = "script") -> list[str]:
     if "\0" in text:
         raise InvalidSpec(f"{field} has a NUL character, which no command can hold.", field=field)
     try:
-        words = shlex.split(text)
+        words = shlex.split(re.sub(r"(?<=\s)\\\r?\n", "", text))
     except ValueError as error:
         raise InvalidSpec(f"{field} cannot be read: {error}.", field=field) from None
     bare = _OPERATORS.intersection(text.split())  # in quotes it is meant as an argument
@@ -63,6 +69,11 @@ def check_script(spec: JobSpec) -> None:
         for name in sorted(_FOR_SCRIPTS):
             if getattr(spec, name) != getattr(default, name):
                 raise InvalidSpec(f"{name} is for jobs that have a script.", field=name)
+        if spec.resources.nodes != default.resources.nodes:
+            raise InvalidSpec(
+                "resources.nodes is for jobs that have a script; others are spread over all nodes.",
+                field="resources.nodes",
+            )
         return
     if not command_of(spec.script):
         raise InvalidSpec(

@@ -13,9 +13,12 @@ settings.register_profile("shared", deadline=None, derandomize="CI" in os.enviro
 settings.load_profile("shared")
 
 LONG = (
+    "scripts",
     "integration/test_deaths.py",
     "runtime/worker",
     "integration",
+    "runtime/elastic",
+    "runtime/script",
     "runtime/checkpoint/test_crashes.py",
     "mutants",
     "chaos",

@@ -71,6 +71,8 @@ def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
         return
     seen.add(id(node))  # an alias is the same node again
     if isinstance(node, yaml.SequenceNode):
+        if types.get(path) is str:  # the words of a command
+            node.value = [_meant(one, path, str) for one in node.value]
         for one in node.value:
             _settle(one, path, types, seen)
         return
@@ -84,8 +86,8 @@ def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
         names.add(key.value)
         if key.tag.startswith(_TAG):  # as in JSON, every name is text
             key.tag = _TAG + "str"
-        if field in types:
-            node.value[place] = (key, _meant(value, field, types[field]))
+        if kind := types.get(field) or types.get(f"{path}.*"):
+            node.value[place] = (key, _meant(value, field, kind))
         _settle(value, field, types, seen)
 
 

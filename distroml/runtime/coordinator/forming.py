@@ -53,7 +53,7 @@ def request_of(
         spares=resources.spares,
         priority=job.spec.priority,
         submit_index=job.submit_index,
-        packed=job.spec.script is not None,
+        nodes=resources.nodes if job.spec.script else None,
         recovering=recovering,
         survivors=tuple(member for member, fact in left if fact.generation > 0),
         prepared=tuple(member.node for member, fact in left if fact.generation == 0),

@@ -56,8 +56,8 @@ class Request(Struct, frozen=True, kw_only=True):
     fewest: int = 0
     """0: as many as ``workers``."""
     spares: int = 0
-    packed: bool = False
-    """On as few nodes as possible: scripts that were written for one host take it that all ranks see one disk."""
+    nodes: int | None = None
+    """How many it takes where they suffice; None: all. Scripts that were written for one host expect one disk."""
     recovering: bool = False
     survivors: tuple[Member, ...] = ()
     """Processes that it has, with the ranks they had."""
@@ -181,8 +181,8 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
     if size < request.least:
         return None
     kept = kept[:size]
-    if request.packed:
-        open_hosts = _fewest_hosts(size - len(kept), open_hosts, kept)
+    if request.nodes is not None:
+        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept)
     counts = _deal(size, open_hosts, kept, request.prepared)
     return _numbered(kept, counts, usable, size)
 
@@ -366,12 +366,14 @@ def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
     return sum(host.free - nodes.count(host.node) for host in hosts)
 
 
-def _fewest_hosts(wanted: int, hosts: Sequence[Host], kept: Sequence[Member]) -> list[Host]:
-    """As few as have room for ``wanted`` newcomers: those with ranks first, then those with most room."""
+def _fewest_hosts(
+    wanted: int, least: int, hosts: Sequence[Host], kept: Sequence[Member]
+) -> list[Host]:
+    """As few as have room for ``wanted`` newcomers, and ``least`` at least: those with ranks first, then those with most room."""
     used = {one.node for one in kept}
     chosen: list[Host] = []
     for host in sorted(hosts, key=lambda one: (one.node not in used, -one.free, one.node)):
-        if wanted > 0 or host.node in used:
+        if wanted > 0 or len(chosen) < least or host.node in used:
             chosen.append(host)
             wanted -= _free([host], kept)
     return chosen

@@ -91,7 +91,7 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
     return told
 
 
-def defaults(join: Join, interface: str | None) -> dict[str, str]:
+def defaults(join: Join, interface: str | None, *, has_accelerator: bool) -> dict[str, str]:
     """What a script gets unless the node or the job says otherwise.
 
     Args:
@@ -100,6 +100,8 @@ def defaults(join: Join, interface: str | None) -> dict[str, str]:
     usual = {"PYTHONUNBUFFERED": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if join.world_size > 1:  # also with one rank on each node, or a move would change the bits
         usual["OMP_NUM_THREADS"] = "1"
+    if join.world_size > 1 and not has_accelerator:  # or Accelerate has each rank train alone
+        usual["ACCELERATE_USE_CPU"] = "true"
     if interface is not None:
         usual["GLOO_SOCKET_IFNAME"] = interface
     return usual

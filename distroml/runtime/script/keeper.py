@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -16,12 +17,24 @@ from distroml.runtime.environments.venvs import interpreter_for
 from distroml.runtime.folder.code import unpack_code
 from distroml.runtime.folder.working import Folder
 from distroml.runtime.script import contract
+from distroml.runtime.script.on_restart import restart_words
 from distroml.runtime.script.place import interface_of
 from distroml.runtime.script.processes import descendants, end_all, reap, send
 from distroml.runtime.script.programs import Launch, Program
 from distroml.runtime.script.standby import Reserve
 from distroml.runtime.script.tenancy import await_vacancy
 from distroml.spec_scripts import command_of, variables_of
+
+_ACCELERATORS = (
+    "/dev/nvidiactl",
+    "/dev/kfd",
+    "/dev/dxg",
+    "/dev/dri/renderD128",
+    "/dev/accel",
+    "/dev/accel0",
+    "/dev/neuron0",
+    "/dev/davinci0",
+)
 
 
 class Keeper:
@@ -63,18 +76,22 @@ class Keeper:
         Raises:
             InvalidSpec: there is no such command or file.
         """
-        self._next = self._launch(join, again=True)
+        self._next = launch = self._launch(join)
         if self.program is not None:
             self.program.tenancy.begin(join.generation)
             return self.program
         restarts = join.generation > 1
-        launch = self._launch(join, again=restarts and self.folder.saved)
+        resumes = restarts and self.folder.saved
+        added = restart_words(self._plan.spec.on_restart, launch.folder) if resumes else []
         prepared, why_cold = self.reserve.take(launch)
         if restarts:
             how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
             say(f"distroml: {how}")
+        if restarts and self._plan.spec.on_restart:
+            told = shlex.join(added) or "nothing, since the job's folder has no save for it"
+            say(f"distroml: on_restart adds {told}")
         self.program = prepared or Program(launch, self._root)
-        self.program.start(join.generation, late)
+        self.program.start(join.generation, late, added)
         return self.program
 
     def tend_standby(self, stepped_s: float | None) -> None:
@@ -107,10 +124,17 @@ class Keeper:
         if program is not None:
             program.close()
 
-    def _launch(self, join: Join, *, again: bool) -> Launch:
+    def _launch(self, join: Join) -> Launch:
         spec = self._plan.spec
-        words = command_of(spec.script or "") + command_of(spec.on_restart if again else "")
+        words = command_of(spec.script or "")
         words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
-        usual = contract.defaults(join, interface_of(join.host))
+        usual = contract.defaults(
+            join, interface_of(join.host), has_accelerator=any(map(os.path.exists, _ACCELERATORS))
+        )
         environment = usual | self._variables | contract.of_rank(self._plan, join)
-        return Launch(contract.command(words, self._python), environment, self.folder.path)
+        return Launch(
+            contract.command(words, self._python),
+            environment,
+            self.folder.path,
+            bool(spec.on_restart),
+        )

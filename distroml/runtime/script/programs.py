@@ -8,7 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +32,8 @@ class Launch(Struct, frozen=True):
     command: list[str]
     environment: dict[str, str]
     folder: Path
+    has_late_words: bool = False
+    """Whether words may be added to the command when it starts (``on_restart``)."""
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
@@ -40,6 +42,7 @@ class StandbyOrders(Struct, frozen=True, kw_only=True):
     command: list[str]
     code: list[str]
     """Files in the folder that were submitted."""
+    has_late_words: bool
     late: tuple[str, ...] = LATE
     log: int
     """Descriptor to which its output goes once it is released."""
@@ -76,7 +79,7 @@ class Program:
     def error_file(self) -> Path:
         return self.file("error.json")
 
-    def start(self, generation: int, late: Mapping[str, str]) -> None:
+    def start(self, generation: int, late: Mapping[str, str], words: Sequence[str] = ()) -> None:
         """Have it be a rank of a generation: let it go on where it stands by, or else run it.
 
         Raises:
@@ -86,14 +89,14 @@ class Program:
         self.tenancy.begin(generation)
         gate, self._gate = self._gate, None
         if gate is None:
-            self._spawn(late, preexec_fn=die_with_parent)
+            self._spawn(late, words, preexec_fn=die_with_parent)
             return
         self.is_cold = not self.waits_before
         if self.is_cold:
             send([self.pid], signal.SIGURG)  # calls it to the gate, wherever it is
         send([self.pid], signal.SIGCONT)
         with contextlib.suppress(BrokenPipeError), open(gate, "wb") as pipe:
-            pipe.write(msgspec.json.encode(late))
+            pipe.write(msgspec.json.encode([late, words]))
 
     def stand_by(self, running: Program, code: Collection[str]) -> None:
         """Run it as far as its fence lets it, to follow ``running``.
@@ -111,12 +114,19 @@ class Program:
             orders = StandbyOrders(
                 command=self.launch.command,
                 code=list(code),
+                has_late_words=self.launch.has_late_words,
                 log=log.fileno(),
                 imports=imports.fileno(),
             )
             self.file(line.ORDERS).write_bytes(msgspec.json.encode(orders))
             passed = (waiting, orders.log, orders.imports)
-            self._spawn({line.GATE: str(waiting)}, preexec_fn=_become_standby, pass_fds=passed, stdout=held, stderr=held)
+            self._spawn(
+                {line.GATE: str(waiting)},
+                preexec_fn=_become_standby,
+                pass_fds=passed,
+                stdout=held,
+                stderr=held,
+            )
 
     def news(self) -> list[News]:
         """What it has told since the last call."""
@@ -149,7 +159,9 @@ class Program:
         self.pipe.close()
         self.tenancy.end()
 
-    def _spawn(self, variables: Mapping[str, str], **options: Any) -> None:
+    def _spawn(
+        self, variables: Mapping[str, str], words: Sequence[str] = (), **options: Any
+    ) -> None:
         launch = self.launch
         _check_file(launch)
         path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
@@ -161,7 +173,7 @@ class Program:
         }
         try:
             process = subprocess.Popen(
-                launch.command,
+                [*launch.command, *words],
                 cwd=launch.folder,
                 env={**launch.environment, **own, **variables},
                 stdin=subprocess.DEVNULL,

@@ -138,8 +138,6 @@ def _is_due(running: Program, stepped_s: float | None) -> bool:
 
 
 def _difference(prepared: Launch, wanted: Launch) -> str:
-    if prepared.command != wanted.command:
-        return "the script has saved nothing yet, so it starts without on_restart"
     if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
         return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
     return ""

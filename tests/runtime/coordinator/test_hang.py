@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from distroml.reports import StepTiming, WorkerFact, WorkerPhase
-from distroml.runtime.coordinator.hang import HangSettings, deadline_s, find_hang
+from distroml.runtime.coordinator.hang import HangSettings, deadline_s, find_hang, find_idle
 
 SETTINGS = HangSettings()
 
@@ -85,3 +85,15 @@ def test_ranks_that_do_not_all_train_do_not_hang() -> None:
     for phase in WorkerPhase:
         if phase is not WorkerPhase.TRAINING:
             assert find_hang(ranks(r1={"phase": phase}), 1000.0, SETTINGS) is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "limit_s"), [({}, 30), ({"evaluating": True}, 600), ({"timing": None}, 600)]
+)
+def test_a_script_has_longer_while_it_computes_or_shows_no_steps(fields, limit_s) -> None:
+    seen = {
+        rank: fact(rank, program_pid=7, waiting_s=0, step=5 - rank, **fields) for rank in (0, 1)
+    }
+    assert find_idle(seen, limit_s - 1, SETTINGS) is None
+    found = find_idle(seen, limit_s, SETTINGS)
+    assert (found.rank, found.only_script) == (1, True)

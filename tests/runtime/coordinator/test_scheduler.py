@@ -351,3 +351,17 @@ def test_a_start_that_the_agent_may_still_carry_out_is_counted() -> None:
         (report(applied_index=log.state.index), 0),
     ]:
         assert possible_workers(seen, released, log.state.jobs) == expected
+
+
+@pytest.mark.parametrize(
+    ("workers", "nodes", "spread"),
+    [
+        (4, 1, {"b": 4}),
+        (6, 1, {"b": 3, "c": 3}),
+        (4, 2, {"b": 2, "c": 2}),
+        (3, 8, dict.fromkeys("abc", 1)),
+    ],
+)
+def test_a_script_takes_as_few_nodes_as_it_may(workers, nodes, spread) -> None:
+    placed = place(request("j", workers, nodes=nodes), [host("a", 2), host("b", 4), host("c", 4)])
+    assert Counter(member.node for member in placed.members) == spread

@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from distroml.runtime.script.on_restart import restart_words
 from distroml.runtime.script.processes import send
 from distroml.runtime.script.programs import Launch, Program
 
@@ -30,22 +31,24 @@ class Scene:
         self.site.mkdir()
         self.programs = []
 
-    def program(self, source, command=(sys.executable, "train.py")):
+    def program(self, source, command=(sys.executable, "train.py"), late_words=False):
         (self.folder / "train.py").write_text(textwrap.dedent(source))
         variables = {**os.environ, "PYTHONPATH": str(self.site), "PYTHONUNBUFFERED": "1"}
-        program = Program(Launch(list(command), variables, self.folder), self.root / "programs")
+        program = Program(
+            Launch(list(command), variables, self.folder, late_words), self.root / "programs"
+        )
         self.programs.append(program)
         return program
 
-    def run(self, program):
-        program.start(2, LATE)
+    def run(self, program, words=()):
+        program.start(2, LATE, words)
         until(lambda: program.exit_code() is not None, "the script ends")
         program.listen()
         return program
 
-    def standing_by(self, source, *, after="", code=()):
+    def standing_by(self, source, *, after="", code=(), late_words=False):
         before = self.run(self.program(after))
-        program = self.program(source)
+        program = self.program(source, late_words=late_words)
         program.stand_by(before, ["train.py", *code])
 
         def rests():
@@ -118,6 +121,24 @@ def test_it_waits_before_torch_writes_past_python(scene):
     assert not (scene.folder / "model.pt").exists()
     assert scene.run(program).exit_code() == 0
     assert (scene.folder / "model.pt").exists()
+
+
+@pytest.mark.parametrize(
+    "reading",
+    [
+        "sys.argv[1:]",
+        "' '.join(sys.argv)",
+        "[] + sys.argv",
+        "argparse.ArgumentParser().parse_known_args()",
+    ],
+)
+def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, reading):
+    program = scene.standing_by(f"import argparse, sys; print({reading})", late_words=True)
+    for step in (90, 100):
+        (scene.folder / f"checkpoint-{step}").mkdir()
+    assert restart_words("--resume other-*", scene.folder) == []
+    scene.run(program, restart_words("--from=checkpoint-*", scene.folder))
+    assert "--from=checkpoint-100" in capfd.readouterr().out
 
 
 def test_it_starts_anew_where_submitted_files_that_it_read_have_changed(scene, capfd):

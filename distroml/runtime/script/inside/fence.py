@@ -58,8 +58,23 @@ _UNSEEN = {
     "torch.serialization": ("save",),
 }
 """Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
+_USES_OF_A_LIST = (
+    *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
+    *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
+    *("append", "copy", "count", "extend", "index", "insert", "pop", "remove"),
+)
 
 _stat = os.stat
+
+
+class _Arguments(list):  # type: ignore[type-arg]
+    """``sys.argv`` with methods that can be replaced. Checkpoints that hold it get a plain list."""
+
+    def __radd__(self, other: list[str]) -> list[str]:
+        return other + list(self)
+
+    def __reduce_ex__(self, protocol: object) -> Any:
+        return list, (list(self),)
 
 
 class Fence:
@@ -77,6 +92,8 @@ class Fence:
             self._watch_lookups(name)
         for name in ("__getitem__", "__setitem__", "__delitem__", "__iter__"):
             self._replace(type(os.environ), name, self._before_variable)
+        if self._gate.orders["has_late_words"]:
+            self._watch_arguments()
         for module, names in _UNSEEN.items():
             self._imports.after(module, functools.partial(self._watch_calls, names))
         signal.signal(signal.SIGVTALRM, self._on_second_used)
@@ -164,6 +181,17 @@ class Fence:
         elif isinstance(arguments[0], str) and arguments[0] in self._late:
             self._gate.wait(f"asks for {arguments[0]}")
         return use(environ, *arguments)
+
+    def _watch_arguments(self) -> None:
+        for name in _USES_OF_A_LIST:
+            self._replace(_Arguments, name, self._before_argument)
+        sys.argv = self._gate.arguments = _Arguments(sys.argv)
+
+    def _before_argument(self, use: Callable[..., Any], words: Any, *arguments: Any) -> Any:
+        is_own_name = use.__name__.endswith("etitem__") and arguments[0] == 0
+        if not is_own_name and not callers.is_importing():
+            self._gate.wait("reads its arguments")
+        return use(words, *arguments)
 
     def _watch_calls(self, names: tuple[str, ...], module: Any) -> None:
         for dotted in names if self._gate.holds else ():

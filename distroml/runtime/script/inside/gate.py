@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import stat
+import sys
 import threading
 
 from . import callers
@@ -26,7 +27,7 @@ class Gate:
     """Closed at first, then open for good.
 
     Args:
-        descriptor: a pipe that brings the variables of the generation, or ends where the process is not needed.
+        descriptor: a pipe that brings the generation's variables and added words, or ends where the process is not needed.
     """
 
     def __init__(self, directory: str, descriptor: int, line: Line, imports: Imports) -> None:
@@ -36,6 +37,8 @@ class Gate:
             self.orders = json.load(file)
         """As ``script.programs.StandbyOrders``."""
         self.on_open: list[Callable[[], object]] = []
+        self.arguments = sys.argv
+        """Gets the words that are added to the command."""
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
         self._closed = True
@@ -65,7 +68,7 @@ class Gate:
         with self._turn:
             if self._closed:
                 self._line.tell("Waits", before[:200])
-                self._open(self._released())
+                self._open(*self._released())
 
     def _noted_imports(self) -> bytes:
         descriptor = self.orders["imports"]
@@ -73,15 +76,15 @@ class Gate:
         os.close(descriptor)
         return notes
 
-    def _released(self) -> dict[str, str]:
+    def _released(self) -> tuple[dict[str, str], list[str]]:
         with open(self._descriptor, "rb") as pipe:
             told = pipe.read()
         if not told:
             os._exit(0)  # exit handlers could have effects
-        variables: dict[str, str] = json.loads(told)
-        return variables
+        variables, words = json.loads(told)
+        return variables, words
 
-    def _open(self, variables: dict[str, str]) -> None:
+    def _open(self, variables: dict[str, str], words: list[str]) -> None:
         for undo in self.on_open:
             undo()
         changed = [path for path, was in self._seen.copy().items() if _signature(path) != was]
@@ -95,12 +98,13 @@ class Gate:
                 with open(os.path.join(self._directory, HELD_OUTPUT), "rb") as held:
                     shutil.copyfileobj(held, log)
         if changed:
-            self._start_anew(variables)
+            self._start_anew(variables, words)
+        self.arguments.extend(words)
         self._imports.set_variables(variables)
         self._closed = False
 
-    def _start_anew(self, variables: dict[str, str]) -> None:
-        command = self.orders["command"]
+    def _start_anew(self, variables: dict[str, str], words: list[str]) -> None:
+        command = self.orders["command"] + words
         try:
             os.unlink(os.path.join(self._directory, IMPORTS))
             os.chdir(self._folder)

@@ -68,6 +68,10 @@ class Rank:
             "torch.distributed.rendezvous",
             lambda module: wrap(module, "_create_c10d_store", _create_store),
         )
+        imports.after(
+            "jax._src.distributed",
+            lambda module: wrap(getattr(module, "State", None), "initialize", _initialize_jax),
+        )
         for framework in ("jax", "tensorflow"):  # they meet in their own ways
             imports.after(framework, lambda _: self._line.tell("Met"))
 
@@ -126,6 +130,21 @@ def _create_store(
     if str(port) != os.environ.get("DISTROML_STORE_PORT"):
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     return create(host, port, *more, **named)
+
+
+def _initialize_jax(
+    initialize: Callable[..., Any],
+    state: object,
+    coordinator_address: str | None = None,
+    num_processes: int | None = None,
+    process_id: int | None = None,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    """JAX reads its coordinator's address from a variable, but the ranks only from those of Slurm and the like."""
+    count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
+    own = int(os.environ["JAX_PROCESS_ID"]) if process_id is None else process_id
+    return initialize(state, coordinator_address, count, own, *more, **named)
 
 
 def _steps_of(optimizer: Any) -> int | None:

@@ -1,0 +1,34 @@
+"""The words that a script gets when it starts again, with the newest of its saves where it must be told which one."""
+
+from __future__ import annotations
+
+import glob
+import re
+from pathlib import Path
+
+from distroml.spec_scripts import command_of
+
+
+def restart_words(on_restart: str, folder: Path) -> list[str]:
+    """A word with ``*``, also behind ``name=``, becomes its match with the highest number. Without a match there are no words."""
+    words = []
+    for word in command_of(on_restart, "on_restart"):
+        if "*" in word:
+            name, pattern = (
+                re.split(r"(?<==)", word, maxsplit=1) if _is_option(word) else ("", word)
+            )
+            matches = glob.glob(pattern, root_dir=folder, recursive=True)
+            if not matches:
+                return []
+            word = name + max(matches, key=_natural_order)
+        words.append(word)
+    return words
+
+
+def _is_option(word: str) -> bool:
+    return re.match(r"[-+\w.]+=", word) is not None
+
+
+def _natural_order(path: str) -> list[int | str]:
+    parts = re.split(r"([0-9]+)", path)
+    return [int(part) if place % 2 else part for place, part in enumerate(parts)]
