@@ -29,9 +29,12 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
 )
 from distroml.runtime.control.user_code import loaded
+from distroml.runtime.environments.secrets import secrets_of
+from distroml.runtime.folder.code import unpack_code
 from distroml.runtime.training.dist import VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.worker import program
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
 from distroml.runtime.worker.prepared import Prepared, prepare
@@ -122,6 +125,7 @@ class Worker:
         Raises:
             Exception: anything but a broken collective.
         """
+        self._become_program()
         self.prepared = prepare(self.plan, self._tell_preparing)
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
@@ -130,6 +134,17 @@ class Worker:
             finished = self._one_generation(self.prepared)
             if finished is not None:
                 return finished
+
+    def _become_program(self) -> None:
+        """Have the job's secrets and code, before anything of the user's is imported."""
+        spec, code_dir = self.plan.spec, None
+        os.environ.update(secrets_of(self.plan))
+        if spec.code is not None:
+            self._tell_preparing()
+            # It needs the code in whatever generation, so the end of one is no reason to stop.
+            code_dir = unpack_code(self.plan, self.link, check=lambda: None)
+        program.start_in(code_dir, str(spec.env.get("PYTHONPATH", "")))
+        program.run_as(spec.entrypoint)
 
     def _one_generation(self, prepared: Prepared) -> Finished | None:
         """Be part of the next generation; what the run came to, where it is at its end."""
@@ -194,6 +209,7 @@ class Worker:
             generation=join.generation if join else 0,
             rank=join.rank if join else 0,
             step=self.step,
+            secrets=tuple(self.plan.secrets.values()),
         )
 
     def _tell_preparing(self) -> None:

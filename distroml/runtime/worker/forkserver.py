@@ -33,6 +33,7 @@ from distroml.runtime.checkpoint.stores.opening import preload as preload_store
 from distroml.runtime.control import console
 from distroml.runtime.control.error_text import printed
 from distroml.runtime.control.last_words import LastWords
+from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.control.messages import (
     AGENT_GRACE_S,
     Close,
@@ -56,7 +57,8 @@ MAX_WORKERS = 1024
 MAX_UNSENT_FRAMES = 16_384
 PR_SET_PDEATHSIG = 1
 PR_SET_NAME = 15
-LOG_MODE = 0o644
+LOG_MODE = 0o600
+"""What a worker prints is masked only when it is read."""
 CRASHED_EXIT = 70
 LOST_PARENT_EXIT = 71
 
@@ -270,6 +272,7 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         _redirect(log, heir.fileno())
         os.environ.update(spawn.env)
+        OWN_SECRETS.add(spawn.plan.secrets.values())
         _set_name(spawn.plan)
         faulthandler.enable(log)
         code = _live(spawn.plan, heir)
@@ -287,7 +290,6 @@ def _live(plan: WorkerPlan, heir: socket.socket) -> int:
         from distroml.runtime.script import entry as script_entry
 
         return script_entry.main(plan, heir)
-    program.run_as(plan.spec.entrypoint)
     from distroml.runtime.worker import entry
 
     return entry.main(plan, heir)

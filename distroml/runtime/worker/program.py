@@ -1,19 +1,32 @@
 """Makes a process that was forked with everything loaded look like one that runs the user's own program.
 
-``sys`` and ``__main__`` tell what they would after ``python -m MODULE``, without options, in the node's working directory;
-only that the entry module is imported, so what it guards by ``if __name__ == "__main__"`` does not run.
+``sys`` and ``__main__`` tell what they would after ``python -m MODULE``, without options, in the job's code or else the
+node's working directory; only that the entry module is imported, so what it guards by
+``if __name__ == "__main__"`` does not run.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any, TextIO
 
 BUILT_IN = "distroml.runtime.training.builtin"
 STREAMS = (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w"))
+
+
+def start_in(code_dir: Path | None, python_path: str) -> None:
+    """Find modules and files as an interpreter does that was started in this directory, with this ``PYTHONPATH``."""
+    folders = [folder for folder in python_path.split(os.pathsep) if folder]
+    if code_dir is not None:
+        os.chdir(code_dir)
+        os.environ["PWD"] = str(code_dir)
+        folders.insert(0, os.curdir)
+    sys.path[:0] = map(os.path.abspath, folders)
 
 
 def run_as(entrypoint: str | None) -> None:
