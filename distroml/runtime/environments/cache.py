@@ -7,12 +7,12 @@ and a lock beside it is held alone by who makes or removes it, and shared by tho
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import fcntl
 import os
 import shutil
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from distroml.runtime.checkpoint.stores.publishing import sync_directory
@@ -20,6 +20,8 @@ from distroml.runtime.checkpoint.stores.publishing import sync_directory
 KEPT_ENVIRONMENTS = 8
 """The most recently used ones. Those that are in use stay in any case."""
 KEPT_S = 30 * 24 * 3600
+SYNC_THREADS = 16
+"""File systems commit what is synced at the same time in one go."""
 WHOLE = ".whole"
 """The mark; its time is that of the last use."""
 
@@ -83,13 +85,25 @@ def _make_whole(folder: Path, lock: int, make: Callable[[int], None]) -> None:
     _remove(folder)
     try:
         make(lock)
-        # Installers sync nothing, and after a power cut the mark must not stand beside empty files.
-        if ctypes.CDLL(None, use_errno=True).syncfs(lock):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        _sync_all(folder)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
     (folder / WHOLE).touch()
+
+
+def _sync_all(folder: Path) -> None:
+    """Installers sync nothing, and after a power cut the mark must not stand beside empty files."""
+
+    def sync(path: Path) -> None:
+        if path.is_dir():
+            sync_directory(path)
+        elif path.is_file():
+            with path.open("rb") as file:
+                os.fsync(file)
+
+    with ThreadPoolExecutor(SYNC_THREADS) as pool:
+        list(pool.map(sync, (one for one in (folder, *folder.rglob("*")) if not one.is_symlink())))
 
 
 def _remove(folder: Path) -> None:

@@ -21,7 +21,7 @@ _UNREACHABLE: Final = re.compile(
 _REFUSED: Final = re.compile(r"40[13] (Unauthorized|Forbidden|Client Error|Error)")
 _HASH: Final = re.compile(r"DO NOT MATCH THE HASHES|Hash mismatch")
 _PYTHON: Final = re.compile(
-    r"Package '(\S+)' requires a different Python|(\S+) depends on Python ?[<>=~!]"
+    r"Package '(\S+)' requires a different Python|(\S+) (?:depends on|requires) Python ?[<>=~!]"
     r"|(\S+) ha(?:s|ve) no wheels with a matching Python"
 )
 _OTHER_PYTHONS: Final = "require a different python version"
@@ -30,7 +30,7 @@ _MISSING: Final = re.compile(
     r"|only .{1,200}? (?:is|are) available and (?:you require|\S+ depends on) (\S+?),? "
 )
 _CONFLICT: Final = re.compile(r"ResolutionImpossible|No solution found")
-_CAUSE: Final = re.compile(r"caused by: (.*?) To fix|Because (.*?), we can conclude")
+_CAUSE: Final = re.compile(r"caused by: (.*?) To fix|Because (.*), we can conclude")
 _BUILD: Final = re.compile(r"Failed to build|Failed building|subprocess-exited-with-error")
 _ERROR: Final = re.compile(r"^\s*(?:ERROR:|error:|×) (.*)", re.MULTILINE)
 
@@ -101,10 +101,8 @@ def _unresolved(text: str, torch: str) -> Unmet | None:
     if package := _found(_PYTHON, text):
         return other_python(f"for {package}")
     missing = _found(_MISSING, text)
-    conflict = _CONFLICT.search(text)
-    if conflict and not missing and re.search(rf"(?<![\w-])torch=={re.escape(torch)}", text):
-        return other_torch(torch)
-    if re.match(r"torch(?![\w.-])", missing):
+    held = re.search(rf" torch([<>=!~]\S*,)?=={re.escape(torch)}", _found(_CAUSE, text))
+    if (held and not missing) or re.match(r"torch(?![\w.-])", missing):
         return other_torch(torch)
     if missing and _OTHER_PYTHONS in text and _is_ignored(missing, text):
         return other_python(f"for {missing}")
@@ -112,7 +110,7 @@ def _unresolved(text: str, torch: str) -> Unmet | None:
         return Unmet(
             f"needs {missing}, and there is no such package or version. Check its spelling, and the index that has it"
         )
-    if conflict:
+    if _CONFLICT.search(text):
         cause = _found(_CAUSE, text)[:MAX_QUOTED_CHARS]
         return Unmet(f"has requirements in conflict. Loosen one of them: {cause}")
     return None
