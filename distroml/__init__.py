@@ -1,6 +1,6 @@
 """DistroML: fault-tolerant distributed training with no special node.
 
-What a user's training code imports. Names that need torch are loaded when first used, so that importing this
+What a user's training code and notebooks import. Names are loaded when first used, so that importing this
 package never imports torch.
 """
 
@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
+    from distroml.client.python.job import Job as Job
+    from distroml.client.python.job import JobFailed as JobFailed
+    from distroml.client.python.submitting import submit as submit
+    from distroml.client.python.sweeps import sweep as sweep
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
     from distroml.runtime.elastic.run import elastic as elastic
     from distroml.runtime.script.telling import log as log
@@ -29,10 +33,14 @@ _LAZY = {
     "CollectiveBroken": "distroml.runtime.training.group.rendezvous",
     "CheckpointManager": "distroml.runtime.training.state.checkpoint_manager",
     "FrameworkAdapter": "distroml.runtime.training.adapter",
+    "Job": "distroml.client.python.job",
+    "JobFailed": "distroml.client.python.job",
     "StateBlob": "distroml.runtime.training.state.train_state",
     "TrainState": "distroml.runtime.training.state.train_state",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
+    "submit": "distroml.client.python.submitting",
+    "sweep": "distroml.client.python.sweeps",
 }
 
 __all__ = [
@@ -40,13 +48,22 @@ __all__ = [
     "CheckpointManager",
     "CollectiveBroken",
     "FrameworkAdapter",
+    "Job",
+    "JobFailed",
     "JobSpec",
     "StateBlob",
     "TrainState",
     "__version__",
     "elastic",
     "log",
+    "submit",
+    "sweep",
 ]
+
+
+def __dir__() -> list[str]:
+    """So that notebooks complete names which are not loaded yet."""
+    return sorted({*globals(), *__all__})
 
 
 def __getattr__(name: str) -> Any:

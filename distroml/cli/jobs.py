@@ -1,59 +1,26 @@
-"""Jobs: submit, list, show, cancel, stop, remove."""
+"""Jobs: list, show, cancel, stop, remove."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Annotated
-
-from cyclopts import Parameter
 
 from distroml.cli.context import (
     Ctx,
     JobReference,
     local_time,
     print_json,
-    print_json_line,
     print_table,
 )
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.progress import NOT_FINITE, figures, shown_status
+from distroml.cli.progress import standby
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
+from distroml.client.answers import NOT_FINITE, figures, shown_status, steps
+from distroml.client.sizes import size
 from distroml.errors import InvalidRequest
 from distroml.model import STOPPED, JobStatus
 
 MAX_LISTED = 10_000
-
-
-def submit(
-    spec: Annotated[str, Parameter(name="SPEC", help="file (.json, .yaml, .toml) or - for stdin")],
-    /,
-    *,
-    follow: Annotated[bool, Parameter(show_default=False)] = False,
-    overrides: Annotated[list[str] | None, Parameter(name="--set")] = None,
-    ctx: Ctx,
-) -> int:
-    """Submit a job.
-
-    Args:
-        follow: watch it until it is finished; Ctrl-C leaves it running.
-        overrides: field=value, such as hyperparameters.lr=0.01; may be repeated.
-    """
-    from distroml.cli.specfile import read_spec
-
-    document = read_spec(spec, overrides or ())
-
-    async def work(client: AsyncClient) -> int:
-        job = await client.submit(document)
-        if not follow:
-            _show_submitted(job, ctx.json)
-            return 0
-        from distroml.cli.watch import watch_job
-
-        print_json_line(job) if ctx.json else _show_submitted(job, as_json=False)
-        return await watch_job(client, job, as_json=ctx.json)
-
-    return ctx.run(work)
 
 
 def jobs(*, status: str | None = None, limit: int = 50, ctx: Ctx) -> int:
@@ -106,27 +73,47 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
     say(f"{'step':<12} {steps(found)}")
-    say(f"{'epoch':<12} {found.get('epoch', '-')}")
+    for name, value in _program(found):
+        say(f"{name:<12} {value}")
     say(f"{'created':<12} {local_time(found.get('created_at'))}")
     for name, value in _result(found):
         say(f"{'result':<12} {name}: {value}")
     if workers := found.get("workers"):
         say()
-        print_table(
-            ("RANK", "NODE", "PID", "PHASE", "STEP"),
-            (
-                tuple(worker.get(name) for name in ("rank", "node", "pid", "phase", "step"))
-                for worker in workers
-            ),
-            empty="",
-            right=("RANK", "PID", "STEP"),
-        )
+        _show_workers(workers)
     return 0
+
+
+def _program(job: Json) -> Iterator[tuple[str, object]]:
+    """What differs between a script and other jobs, by name."""
+    spec = job.get("spec", {})
+    if spec.get("script"):
+        yield "script", spec["script"]
+        yield "standby", standby(job)
+    else:
+        yield "epoch", job.get("epoch", "-")
+    yield from ((name, spec[name]) for name in ("code", "environment") if spec.get(name))
+
+
+def _show_workers(workers: list[Json]) -> None:
+    columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
+    rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
+    if any(worker.get("standby") for worker in workers):
+        columns.append("STANDBY")
+        for row, worker in zip(rows, workers, strict=True):
+            waiting = worker.get("standby")
+            row.append(
+                waiting
+                and f"{'ready' if waiting['ready'] else 'starting'}, {size(waiting['memory_bytes'])}"
+            )
+    print_table(columns, rows, empty="", right=("RANK", "PID", "STEP"))
 
 
 def _result(job: Json) -> Iterator[tuple[str, object]]:
     """What a finished job left behind, by name."""
     result = job.get("result") or {}
+    if job.get("spec", {}).get("script"):  # it has neither digests nor checkpoints
+        result = {name: value for name, value in result.items() if value}
     for name, value in result.items():
         if name == "metrics":
             shown = figures(result, ".6g").items()
@@ -153,12 +140,6 @@ def rm(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return _write(ctx, job_id, AsyncClient.remove, "is removed", use=Use.DELETE)
 
 
-def steps(job: Json) -> str:
-    """Steps done of all, such as ``120/400``."""
-    total = job.get("total_steps")
-    return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))
-
-
 def _write(
     ctx: Ctx,
     reference: str,
@@ -177,6 +158,8 @@ def _write(
     found, answer = ctx.run(work)
     if without_checkpoints and not found["spec"]["checkpointing"]["enabled"]:
         done = without_checkpoints
+    if action is AsyncClient.stop and found["spec"].get("script"):
+        done = "stops once its script has had time to save"
     if answer.get("outcome") == STOPPED:
         done = "is stopped"  # it did not run, or was stopped before
     if ctx.json:
@@ -184,10 +167,3 @@ def _write(
     else:
         say(f"Job {found['job_id']} ({found['name']}) {done}.")
     return 0
-
-
-def _show_submitted(job: Json, as_json: bool) -> None:
-    if as_json:
-        print_json(job)
-    else:
-        say(f"Submitted job {job['job_id']} ({job['name']}): {job['status']}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from contextlib import aclosing
 from typing import Annotated
@@ -13,6 +14,8 @@ from distroml.cli.lookup import find_job
 from distroml.cli.terminal import has_colours, log_line, note
 from distroml.cli.watch import NOW, exit_code
 from distroml.client import AsyncClient, Json
+from distroml.client.answers import shown_status
+from distroml.model import TERMINAL, WAITING
 
 DEFAULT_TAIL = 200
 
@@ -82,6 +85,32 @@ async def follow_logs(
             if wanted and _identity(event) not in shown:
                 _show(event, rank, as_json)
     return exit_code(await client.job(job_id))
+
+
+async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int:
+    """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
+    job_id, status, told = job["job_id"], job["status"], job["reason"]
+    try:
+        async with aclosing(client.stream(job_id, types=("log", "state", "resource"))) as events:
+            async for event in events:
+                _show(event, None, as_json)
+                is_state = event["type"] == "state"
+                status = event["status"] if is_state else status
+                is_news = (is_state and status not in TERMINAL) or (
+                    event["type"] == "resource" and status in WAITING
+                )
+                if is_news and not as_json and event.get("reason") not in (None, "", told):
+                    told = event["reason"]
+                    note(f"{status}: {told}")
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        note(
+            f"The job goes on; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
+        )
+        raise
+    job = await client.job(job_id)
+    if not as_json:
+        note(f"{shown_status(job)}: {job['reason']}")
+    return exit_code(job)
 
 
 def _identity(line: Json) -> tuple[object, ...]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 import sys
 import traceback
 from collections.abc import Sequence
@@ -58,11 +59,12 @@ app = App(
 )
 # what to import -> one line of help; the modules are only imported for the command that is called
 _COMMANDS = {
-    "jobs:submit": "Submit a job.",
+    "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
     "jobs:jobs": "List jobs, the newest first.",
     "jobs:job": "Show a job, its workers and its result.",
     "watch:watch": "Watch a job until it is finished.",
     "logs:logs": "Print the output of a job's workers.",
+    "files:files": "List or fetch the files that a script has written.",
     "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
     "incidents:incidents": "List a job's failures and recoveries.",
     "jobs:stop": "End an active job after a final checkpoint.",
@@ -128,12 +130,21 @@ def _answer(tokens: Sequence[str]) -> int:
     """Run what was asked for, and tell what goes wrong; only failing to write the output is left to the caller."""
     try:
         result = app.meta(
-            [STDIN if token == "-" else token for token in tokens],
+            [STDIN if token == "-" else token for token in _with_script(tokens)],
             exit_on_error=False,
             print_error=False,
             result_action="return_value",
         )
     except CycloptsError as error:
+        if (
+            "submit" in tokens
+            and "--" not in tokens
+            and any(token.endswith(".py") for token in tokens)
+        ):
+            return _fail(
+                f"{error} A command goes after --, as in 'distroml submit -- python train.py'.",
+                EXIT_USAGE,
+            )
         return _fail(f"{error} See 'distroml --help'.", EXIT_USAGE)
     except DistroMLError as error:
         place = f" (at {error.field})" if error.field and error.field not in error.detail else ""
@@ -146,6 +157,22 @@ def _answer(tokens: Sequence[str]) -> int:
         traceback.print_exc()
         return _fail("an internal error; please report it with the lines above", EXIT_DEFECT)
     return result if isinstance(result, int) else 0
+
+
+def _with_script(tokens: Sequence[str]) -> Sequence[str]:
+    """``submit -- COMMAND`` as ``submit --script=COMMAND``, so that a script's own --help, --json or - is not taken for ours."""
+    at = tokens.index("--") if "--" in tokens else 0
+    ours, words = tokens[:at], list(tokens[at + 1 :])
+    if "submit" not in ours or not words:
+        return tokens
+    from distroml.cli.specfile import is_spec_file
+    from distroml.client.submission import words_of
+
+    if len(words) == 1:
+        words = words_of(words[0])
+    if words and is_spec_file(words[0]):
+        return tokens
+    return [*ours, f"--script={shlex.join(words)}"]
 
 
 def _discard(*streams: TextIO) -> None:

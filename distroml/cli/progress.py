@@ -7,10 +7,11 @@ feed and show it.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from distroml.client import Json
+from distroml.client.answers import NOT_FINITE, numbers, shown_status
+from distroml.client.sizes import size
 from distroml.model import WAITING, JobStatus
 from distroml.printable import printable
 
@@ -20,8 +21,6 @@ if TYPE_CHECKING:
 MAX_CHANGES = 8
 """State changes that are shown."""
 _SAVING = "CHECKPOINTING"
-NOT_FINITE = "not_finite"
-"""Member of an answer that says which of its metrics are null since JSON has no NaN and no infinities."""
 _TRAINING = "TRAINING"
 _NUMBERS = (float, type(None))
 """Types of the metrics in an event; no other member is a float or null."""
@@ -40,30 +39,6 @@ _COLOURS = {
     "CANCELLED": "red",
     "STOPPED": "yellow",
 }
-
-
-def numbers(values: Mapping[str, float | None], named: object) -> dict[str, float]:
-    """Metrics of an answer with NaN and infinities in place of JSON's null.
-
-    Args:
-        named: ``not_finite`` of the same answer: which of them each null stands for.
-    """
-    known = named if isinstance(named, dict) else {}  # older nodes do not say
-    return {
-        name: float(known.get(name, "nan")) if value is None else value
-        for name, value in values.items()
-    }
-
-
-def figures(answer: Json, form: str) -> dict[str, str]:
-    """The metrics of a job, or of its result, for people."""
-    shown = numbers(answer.get("metrics") or {}, answer.get(NOT_FINITE))
-    return {name: format(value, form) for name, value in shown.items()}
-
-
-def shown_status(job: Json) -> str:
-    """How a job ended, such as STOPPED, or its status while it is active. Takes events of its stream too."""
-    return str(job.get("outcome") or job["status"])
 
 
 class JobProgress:
@@ -135,7 +110,11 @@ class JobProgress:
         facts["epoch"] = str(job.get("epoch", 0))
         facts["generation"] = str(job.get("generation", 0))
         newest = (job.get("checkpoints") or {}).get("newest_step")
-        facts["checkpoint"] = "none" if newest is None else f"step {newest}"
+        if job.get("spec", {}).get("script"):  # its epochs and checkpoints are its own matter
+            del facts["epoch"]
+            facts["standby"] = standby(job)
+        else:
+            facts["checkpoint"] = "none" if newest is None else f"step {newest}"
         return facts
 
     def workers(self) -> list[str]:
@@ -192,6 +171,17 @@ def render(progress: JobProgress) -> RenderableType:
             Text.assemble((f"{status:<13} ", _COLOURS.get(status, "cyan")), printable(reason))
         )
     return Group(*parts)
+
+
+def standby(job: Json) -> str:
+    """How many ranks of a script have a process ready to take over, and the memory that those hold."""
+    if not job["spec"]["standby"]:
+        return "off"
+    waiting = [worker["standby"] for worker in job["workers"] if worker.get("standby")]
+    if not waiting:
+        return "none"
+    ready, memory_bytes = (sum(one[name] for one in waiting) for name in ("ready", "memory_bytes"))
+    return f"{ready} of {len(job['workers'])} ready, {size(memory_bytes)}"
 
 
 def loss(value: float) -> str:

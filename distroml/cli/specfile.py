@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from distroml.cli.context import STDIN
+from distroml.client.submission import with_shorthands_expanded
 from distroml.errors import InvalidSpec
 from distroml.spec import JobSpec, convert_spec
 from distroml.spec_checks import value_types
@@ -26,46 +27,71 @@ _FORMS = {".json": "json", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml"}
 _SETS_PROGRAM = re.compile(r"\s*entrypoint\s*=")
 
 
-def read_spec(source: str, overrides: Sequence[str] = ()) -> dict[str, Any]:
-    """The validated document of ``source`` (a path, or ``STDIN`` for YAML or JSON).
+def is_spec_file(word: str) -> bool:
+    return word == "-" or Path(word).suffix.lower() in _FORMS
+
+
+def read_spec(
+    source: str | None, overrides: Sequence[str] = (), fields: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """The validated document of ``source``: a path, ``STDIN`` for YAML or JSON, or None where options say everything.
 
     Args:
         overrides: ``dotted.field=value``; the value is JSON, or a string where it is not.
+        fields: what other options have set, by dotted path.
 
     Raises:
         InvalidSpec: the file cannot be read or parsed, or a field is wrong; names the file and the field.
         NotBuilt: a value that this version does not have.
     """
-    raw = _read(source)
-    suffix = Path(source).suffix.lower()
-    if source != STDIN and suffix not in _FORMS:
-        known = ", ".join(_FORMS)
-        raise InvalidSpec(f"{source}: the name must end in one of: {known}; not {suffix!r}.")
-    try:
-        text = decode(raw)
-        form = _form_of(text) if source == STDIN else _FORMS[suffix]
-        document = documents.parse(text, form, value_types(JobSpec, has_program=True))
-        has_program = document.get("entrypoint") is not None or any(
-            map(_SETS_PROGRAM.match, overrides)
-        )
-        types = value_types(JobSpec, has_program=has_program)
-        if not has_program:  # now it is known what its options are
-            document = documents.parse(text, form, types)
-    except Unreadable as error:
-        raise InvalidSpec(f"{source}: {str(error).rstrip('.')}.", field=error.field) from None
+    document, types = (
+        ({}, _types(has_program=True)) if source is None else _parse(source, overrides)
+    )
+    where = "" if source is None else f"{source}: "
+    for path, value in (fields or {}).items():
+        _put(document, path, value, f"{where}{path}")
     for override in overrides:
         _override(document, override, types)
     try:
+        document = with_shorthands_expanded(document)
         make_whole(document, types)
         convert_spec(document)
         msgspec.json.encode(document)
     except InvalidSpec as error:
-        raise type(error)(f"{source}: {error.detail}", field=error.field) from None
+        raise type(error)(f"{where}{error.detail}", field=error.field) from None
     except UnicodeEncodeError as error:  # half a pair of UTF-16, or typed in another encoding
         raise InvalidSpec(
-            f"{source}: {error.object!a} has a character that UTF-8 cannot have; type it as UTF-8."
+            f"{where}{error.object!a} has a character that UTF-8 cannot have; type it as UTF-8."
         ) from None
     return document
+
+
+def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types]:
+    """A file's document, and the types of its fields."""
+    raw = _read(source)
+    suffix = Path(source).suffix.lower()
+    if source != STDIN and suffix not in _FORMS:
+        known = ", ".join(_FORMS)
+        hint = f" To run it: distroml submit -- python {source}" if suffix == ".py" else ""
+        raise InvalidSpec(f"{source}: the name must end in one of: {known}; not {suffix!r}.{hint}")
+    try:
+        text = decode(raw)
+        form = _form_of(text) if source == STDIN else _FORMS[suffix]
+        document = documents.parse(text, form, _types(has_program=True))
+        has_program = document.get("entrypoint") is not None or any(
+            map(_SETS_PROGRAM.match, overrides)
+        )
+        types = _types(has_program=has_program)
+        if not has_program:  # now it is known what its options are
+            document = documents.parse(text, form, types)
+    except Unreadable as error:
+        raise InvalidSpec(f"{source}: {str(error).rstrip('.')}.", field=error.field) from None
+    return document, types
+
+
+def _types(*, has_program: bool) -> Types:
+    """Variables are text as it was typed: 1.10 is not 1.1."""
+    return value_types(JobSpec, has_program=has_program) | {"env.*": str}
 
 
 def _form_of(text: str) -> str:
@@ -98,6 +124,12 @@ def _override(document: dict[str, Any], override: str, types: Types) -> None:
     names = path.strip().split(".")
     if not equals or not all(names):
         raise InvalidSpec(f"--set takes dotted.field=value, not {override!r}.", field="--set")
+    field = ".".join(names)
+    _put(document, field, _value(text, field, override, types), f"--set {override}")
+
+
+def _put(document: dict[str, Any], path: str, value: Any, where: str) -> None:
+    names = path.split(".")
     place: Any = document
     for name in names[:-1]:
         if place.get(name) is None:  # null says that there is nothing yet
@@ -105,10 +137,8 @@ def _override(document: dict[str, Any], override: str, types: Types) -> None:
         place = place[name]
         if not isinstance(place, dict):
             kind = type(place).__name__
-            raise InvalidSpec(
-                f"--set {override}: {name!r} is of type {kind}, it has no fields.", field=path
-            )
-    place[names[-1]] = _value(text, ".".join(names), override, types)
+            raise InvalidSpec(f"{where}: {name!r} is of type {kind}, it has no fields.", field=path)
+    place[names[-1]] = value
 
 
 def _value(text: str, field: str, override: str, types: Types) -> Any:

@@ -13,9 +13,10 @@ from datetime import datetime
 
 from distroml.cli.context import Ctx, JobReference, console, print_json_line
 from distroml.cli.lookup import find_job
-from distroml.cli.progress import JobProgress, figures, render, shown_status
+from distroml.cli.progress import JobProgress, render
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
+from distroml.client.answers import figures, shown_status
 from distroml.model import JobStatus
 
 NOW = "now"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncGenerator, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -248,6 +248,11 @@ class Client:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
         await self._client.close()
+
+
+def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> _T:
+    """Do what is written for an ``AsyncClient`` with the one of ``client``, and wait for it."""
+    return client._run(work(client._client))
 
 
 async def _next(events: AsyncGenerator[Json, None]) -> Json | None:

@@ -1,0 +1,40 @@
+"""Reading the API's document of a job: its metrics, status and step as people are shown them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from distroml.client.transport import Json
+
+NOT_FINITE = "not_finite"
+"""Member of an answer that says which of its metrics are null since JSON has no NaN and no infinities."""
+
+
+def numbers(values: Mapping[str, float | None], named: object) -> dict[str, float]:
+    """Metrics of an answer with NaN and infinities in place of JSON's null.
+
+    Args:
+        named: ``not_finite`` of the same answer: which of them each null stands for.
+    """
+    known = named if isinstance(named, dict) else {}  # older nodes do not say
+    return {
+        name: float(known.get(name, "nan")) if value is None else value
+        for name, value in values.items()
+    }
+
+
+def figures(answer: Json, form: str) -> dict[str, str]:
+    """The metrics of a job, or of its result, for people."""
+    shown = numbers(answer.get("metrics") or {}, answer.get(NOT_FINITE))
+    return {name: format(value, form) for name, value in shown.items()}
+
+
+def shown_status(job: Json) -> str:
+    """How a job ended, such as STOPPED, or its status while it is active. Takes events of its stream too."""
+    return str(job.get("outcome") or job["status"])
+
+
+def steps(job: Json) -> str:
+    """Steps done of all, such as ``120/400``."""
+    total = job.get("total_steps")
+    return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))

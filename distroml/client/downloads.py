@@ -1,0 +1,103 @@
+"""Copies a file or directory that a script has written to this machine, as ``cp -r`` would."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.client.asynchronous import AsyncClient, Json
+from distroml.errors import InvalidRequest, NotFound, StoreError
+from distroml.trees import path_problem
+
+
+class Downloaded(NamedTuple):
+    """What was written."""
+
+    target: Path
+    file_count: int
+    size_bytes: int
+
+
+def folder_path(typed: str) -> str:
+    """A path in a job's folder as the API writes it; empty for the folder itself."""
+    path = posixpath.normpath(typed).strip("/")
+    return "" if path == "." else path
+
+
+async def download(
+    client: AsyncClient, job_id: str, path: str, to: str | os.PathLike[str], *, force: bool
+) -> Downloaded:
+    """Copy ``path`` of a job's folder to ``to``, or into it if that is a directory.
+
+    Raises:
+        NotFound: the job has no such file.
+        InvalidRequest: a file is in the way, and ``force`` is not given; nothing was written.
+        StoreError: ``to`` cannot be written.
+    """
+    path = folder_path(path)
+    files = await _listed(client, job_id, path)
+    try:
+        target, places = _places(files, path, os.fspath(to), force=force)
+        sizes = [await _fetch(client, job_id, file, place) for place, file in places.items()]
+    except OSError as error:
+        raise StoreError(f"{to} cannot be written: {error.strerror or error}.") from None
+    return Downloaded(target, sum(file["type"] == "file" for file in files), sum(sizes))
+
+
+async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
+    """What is at or below ``path``. Who asks for a link, such as ``last.ckpt``, wants what it leads to."""
+    files: list[Json] = (await client.files(job_id, path or None))["files"]
+    source = path
+    if files and files[0]["path"] == path and files[0]["type"] == "link":
+        source = folder_path(posixpath.join(posixpath.dirname(path), files[0]["link"]))
+        files = (await client.files(job_id, source or None))["files"]
+    if not files:
+        what = f"no file {source!r}" if source else "no files"
+        raise NotFound(f"Job {job_id} has {what}; see 'distroml files {job_id}'.")
+    return [file | {"below": file["path"].removeprefix(source).lstrip("/")} for file in files]
+
+
+def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:
+    """Where the whole goes, and each of its files."""
+    target = Path(to).expanduser()
+    if target.is_dir() or to.endswith("/"):
+        target /= posixpath.basename(path)
+    places = {target / file["below"]: file for file in files}
+    links = {place for place, file in places.items() if file["type"] == "link"}
+    for place, file in places.items():
+        above = [one for one in place.parents if target in one.parents]
+        if (file["below"] and path_problem(file["below"])) or any(
+            one in links or one.is_symlink() for one in above
+        ):
+            raise InvalidRequest(
+                f"{place} may lie outside of {target}; get it into an empty directory."
+            )
+        if file["type"] != "directory" and os.path.lexists(place) and not force:
+            raise InvalidRequest(
+                f"{place} exists; name another place, or replace it with --force (in Python, force=True)."
+            )
+    return target, places
+
+
+async def _fetch(client: AsyncClient, job_id: str, file: Json, place: Path) -> int:
+    _make_place(file, place)
+    if file["type"] != "file":
+        return 0
+    size_bytes = await client.download_file(job_id, file["path"], place)
+    if file["executable"]:
+        _make_executable(place)
+    return size_bytes
+
+
+def _make_place(file: Json, place: Path) -> None:
+    (place if file["type"] == "directory" else place.parent).mkdir(parents=True, exist_ok=True)
+    if file["type"] == "link":
+        place.unlink(missing_ok=True)
+        place.symlink_to(file["link"])
+
+
+def _make_executable(place: Path) -> None:
+    mode = place.stat().st_mode
+    place.chmod(mode | (mode & 0o444) >> 2)  # for those who may read it

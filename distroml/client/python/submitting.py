@@ -1,0 +1,183 @@
+"""``distroml.submit``: a script or a function becomes a job."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import shlex
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
+
+from distroml.client.asynchronous import Json
+from distroml.client.blocking import run_on
+from distroml.client.code.package import Package, pack
+from distroml.client.python import call, functions
+from distroml.client.python.connections import client_for
+from distroml.client.python.job import Job
+from distroml.client.submission import Submission, job_name, prepare, words_of
+from distroml.errors import InvalidSpec
+from distroml.misspelt import meant
+from distroml.printable import printable
+
+_Result = TypeVar("_Result")
+
+Script = str | os.PathLike[str]
+"""A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
+
+
+class Options(TypedDict, total=False):
+    """What may be said of a job. Those without a description are the fields of a job specification."""
+
+    workers: int
+    min_workers: int
+    name: str
+    code: str | os.PathLike[str] | None
+    """The directory that goes along; default: the current one. None: no files."""
+    env: Mapping[str, str | int | float]
+    secrets: Sequence[str]
+    environment: str | os.PathLike[str]
+    on_restart: str | Sequence[str]
+    keep: Sequence[str]
+    standby: bool
+    max_restarts: int
+    time_limit_s: int
+    priority: int
+    url: str | Sequence[str]
+    """The nodes to ask; default: ``DISTROML_URL``."""
+    quiet: bool
+    """Print nothing, such as what was left out of the code."""
+
+
+@overload
+def submit(
+    target: Script, /, *args: object, **options: Unpack[Options]
+) -> Job[dict[str, float]]: ...
+@overload
+def submit(target: Callable[..., _Result], /, *args: Any, **options: Any) -> Job[_Result]: ...
+def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
+    """Run a script or a function on each worker of a new job, as under torchrun. The current directory goes along.
+
+    >>> job = distroml.submit("train.py", "--lr", 0.1, workers=4)
+    >>> job = distroml.submit(train, lr=0.1, workers=4)
+    >>> job.result()
+
+    Args:
+        target: a file, a command, or a function, which may be one of a notebook's cell.
+        args: its arguments.
+        options: workers, min_workers, name, code, env, secrets, environment, on_restart, keep, standby, max_restarts,
+            time_limit_s, priority, url and quiet are about the job. Other keywords are arguments of the function.
+
+    Raises:
+        InvalidSpec: something is wrong with the job; it was not submitted.
+        Unavailable: no node answered.
+    """
+    return Template(target, args, options).submit({})
+
+
+class Template:
+    """A script or function whose code is packed once, for one job or for all of a sweep."""
+
+    def __init__(
+        self, target: Script | Callable[..., Any], args: Sequence[Any], keywords: Mapping[str, Any]
+    ) -> None:
+        known = Options.__annotations__
+        options = cast(Options, {name: keywords[name] for name in keywords if name in known})
+        self._kwargs = {name: keywords[name] for name in keywords if name not in known}
+        self._target, self._args = target, args
+        self._client = client_for(options.pop("url", None))
+        self._quiet = options.pop("quiet", False)
+        if callable(target):
+            self._prepared = _of_function(target, _document(options))
+            _check_no_clash(target, args, [name for name in keywords if name in known])
+        else:
+            _check_no_keywords(self._kwargs)
+            self._prepared = prepare(_document(options) | {"script": _command(target, args)})
+        for note in self._prepared.notes:
+            self.tell(note)
+
+    def tell(self, text: str) -> None:
+        if not self._quiet:
+            print(printable(text), file=sys.stderr)
+
+    def submit(self, params: Mapping[str, Any], number: int | None = None) -> Job[Any]:
+        """One job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` ends the job's name."""
+        document, package = dict(self._prepared.document), self._prepared.package
+        if number is not None:
+            document["name"] = f"{job_name(document['name'])}-{number}"
+        if callable(self._target):
+            # Secrets are masked in the text of an error, which they could not be in a pickle of it.
+            package = functions.with_call(
+                package or Package(),
+                self._target,
+                self._args,
+                {**self._kwargs, **params},
+                keep_errors=not document.get("secrets"),
+            )
+        elif params:
+            document["script"] += " " + shlex.join(
+                f"--{name}={value}" for name, value in params.items()
+            )
+        job = run_on(self._client, Submission(document, package).send)
+        return Job(job["job_id"], url=self._client.urls)
+
+
+def _document(options: Options) -> Json:
+    document: Json = {
+        name: os.fspath(value) if isinstance(value, os.PathLike) else value
+        for name, value in options.items()
+        if value is not None or name == "code"
+    }
+    resources = {
+        name: document.pop(name) for name in ("workers", "min_workers") if name in document
+    }
+    return document | {"resources": resources}
+
+
+def _command(script: object, args: Sequence[object]) -> list[str]:
+    if not isinstance(script, str | os.PathLike):
+        raise InvalidSpec(
+            f"Submit a script such as 'train.py', or a function without calling it; not a {type(script).__name__}."
+        )
+    words = words_of(script) if isinstance(script, str) else [os.fspath(script)]
+    python = ["python"] if words and words[0].endswith(".py") else []
+    return [*python, *words, *map(str, args)]
+
+
+def _of_function(function: Callable[..., Any], document: Json) -> Submission:
+    if document.get("on_restart"):
+        raise InvalidSpec(
+            "on_restart is for scripts. A function is called again as before, and finds the files that it has saved.",
+            field="on_restart",
+        )
+    if (keep := document.get("keep")) is not None:
+        document["keep"] = [*([keep] if isinstance(keep, str) else keep), f"/{call.DIRECTORY}/**"]
+    directory = document.get("code", ".")
+    package = Package() if directory is None else pack(directory)
+    named = {"name": job_name(functions.name_of(function)), "script": functions.COMMAND}
+    prepared = prepare(named | document | {"code": "."}, package=functions.with_script(package))
+    return Submission(
+        prepared.document, prepared.package, [] if directory is None else package.notes()
+    )
+
+
+def _check_no_clash(
+    function: Callable[..., Any], args: Sequence[Any], options: Sequence[str]
+) -> None:
+    """``workers=4`` may as well be meant for a function that has such a parameter, unless it has its value otherwise."""
+    if not inspect.isfunction(function):
+        return
+    for name in list(inspect.signature(function).parameters)[len(args) :]:
+        if name in options:
+            raise InvalidSpec(
+                f"{name} is both an option of the job and a parameter of {function.__name__}. Give the function its own with "
+                f"functools.partial({function.__name__}, {name}=...)."
+            )
+
+
+def _check_no_keywords(keywords: Mapping[str, Any]) -> None:
+    if name := next(iter(keywords), None):
+        raise InvalidSpec(
+            f"A job has no option {name!r}{meant(name, Options.__annotations__)}. Arguments of a script follow its name: "
+            f"'--{name}', {keywords[name]!r}."
+        )

@@ -1,0 +1,189 @@
+"""From a job as a person describes it to one that a cluster takes: launcher translated, code packed, files looked for.
+
+All that can be found wrong on this machine is found in ``prepare``, before anything is sent.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from distroml.client.asynchronous import AsyncClient, Json
+from distroml.client.code.ignoring import IGNORE_FILE
+from distroml.client.code.package import Package, pack
+from distroml.client.code.selection import Reason
+from distroml.errors import CodeMissing, InvalidSpec
+from distroml.launchers import python_command, without_launcher
+from distroml.spec import convert_spec
+from distroml.spec_scripts import command_of
+from distroml.trees import is_name
+
+MAX_DERIVED_NAME_CHARACTERS: Final = 48
+_SHELLS: Final = frozenset({"bash", "sh", "zsh"})
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A job that is ready to be sent."""
+
+    document: Json
+    package: Package | None
+    notes: Sequence[str] = ()
+    """What its user should know."""
+
+    async def send(self, client: AsyncClient) -> Json:
+        """Upload the code and submit; the new job."""
+        try:
+            return await self._send_once(client)
+        except CodeMissing:  # the nodes that had taken it were lost in between
+            return await self._send_once(client)
+
+    async def _send_once(self, client: AsyncClient) -> Json:
+        code = {"code": await client.upload_code(self.package)} if self.package else {}
+        return await client.submit(self.document | code)
+
+
+def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
+    """The document as the API takes it: people write a list for a command, one word for a list, and false for a variable."""
+    plain = dict(document)
+    for field in ("script", "on_restart"):
+        if isinstance(words := plain.get(field), list | tuple):
+            plain[field] = shlex.join(_word(word, field) for word in words)
+    for field in ("keep", "secrets"):
+        if isinstance(plain.get(field), str):
+            plain[field] = [plain[field]]
+    if isinstance(variables := plain.get("env"), Mapping):
+        plain["env"] = {name: _word(value, f"env.{name}") for name, value in variables.items()}
+    return plain
+
+
+def _word(value: object, field: str) -> str:
+    if not isinstance(value, str | int | float | os.PathLike):
+        raise InvalidSpec(
+            f"{field}: {value!r} is neither text nor a number; put it in quotes.", field=field
+        )
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def prepare(
+    described: Mapping[str, Any], beside: Path = Path(), *, package: Package | None = None
+) -> Submission:
+    """Check a job and pack its code.
+
+    Args:
+        described: a specification whose ``code`` is a directory, the name of code that was sent before, or None for no code.
+            Without that field a script takes the current directory along, or ``beside`` if it is only there.
+        beside: the directory of the file that describes the job, where a relative ``code`` begins.
+        package: the code, where it is packed already.
+
+    Raises:
+        InvalidSpec: a field is wrong, the code is over a limit, or a file that the job names does not go along.
+    """
+    document = with_shorthands_expanded(described)
+    convert_spec(document)
+    document, notes = without_launcher(document)
+    spec = convert_spec(document)
+    words = command_of(spec.script or "")
+    at = _script_index(words)
+    if words:
+        document.setdefault("name", job_name(_title(words, at)))
+    if spec.code is not None and is_name(spec.code):
+        return Submission(document, None, notes)
+    package = package or _packed(document, beside, "." if at is None else words[at])
+    document.pop("code", None)  # its name is known once it is sent
+    if at is not None:
+        words[at] = _on_nodes(words[at], package, "script", is_program=at == 0)
+        document["script"] = shlex.join(words)
+        if os.path.isabs(words[at]) and package:
+            notes.append(f"{words[at]} is not part of the code, so each node must have it.")
+    if spec.environment:
+        document["environment"] = _on_nodes(spec.environment, package, "environment")
+    return Submission(document, package, notes + (package.notes() if package else []))
+
+
+def _packed(document: Json, beside: Path, script_file: str) -> Package | None:
+    if document.get("code") is not None:
+        return pack(beside / os.path.expanduser(document["code"]))
+    if "code" in document or not document.get("script"):
+        return None
+    return pack(
+        beside if os.path.exists(beside / script_file) and not os.path.exists(script_file) else "."
+    )
+
+
+def words_of(text: str) -> list[str]:
+    """What was given as one word: a file, which may have spaces in its name, or a whole command."""
+    return [text] if os.path.exists(text) else command_of(text)
+
+
+def job_name(title: str) -> str:
+    """The name for a job that is nearest to that of a script or function."""
+    name = re.sub(r"[^A-Za-z0-9._]+", "-", title)[:MAX_DERIVED_NAME_CHARACTERS]
+    return name.strip("._-") or "job"
+
+
+def _title(words: Sequence[str], script_index: int | None) -> str:
+    python = python_command(words)
+    if python and python.mode == "m" and python.words:
+        return python.words[0]
+    return Path(words[script_index or 0]).stem
+
+
+def _script_index(words: Sequence[str]) -> int | None:
+    """Which word of a command is the file that it runs; None where only a node can tell."""
+    if python := python_command(words):
+        if not python.words:
+            raise InvalidSpec(
+                "script: Python is given nothing to run; name a file, as in 'python train.py'.",
+                field="script",
+            )
+        at = None if python.mode else len(words) - len(python.words)
+    elif len(words) > 1 and os.path.basename(words[0]) in _SHELLS:
+        at = 1
+    else:
+        at = 0 if words and ("/" in words[0] or words[0].endswith((".py", ".sh"))) else None
+    return None if at is None or words[at].startswith("-") else at
+
+
+def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bool = False) -> str:
+    """The path by which ranks find a file: relative if it goes along, so that they run what was submitted."""
+    is_absolute = os.path.isabs(typed)
+    if package is None:
+        if is_absolute:
+            return typed
+        raise InvalidSpec(
+            f"{field}: no code goes along, so the nodes do not have {typed}. Send the code, or give an absolute path that all "
+            "nodes have.",
+            field=field,
+        )
+    file = package.root / typed
+    # Through a link, what is outside may be part of the code, and what is inside may have another path.
+    spellings = (file, Path(os.path.realpath(file.parent), file.name))
+    paths = [Path(os.path.relpath(one, package.root)).as_posix() for one in spellings]
+    for path in paths:
+        if path == "." or package.has(path):
+            return f"./{path}" if is_program else path
+    if is_absolute and (paths[-1].startswith("../") or package.why_left_out(paths[-1])):
+        return typed
+    raise InvalidSpec(f"{field}: {_why_missing(paths[0], package)}", field=field)
+
+
+def _why_missing(path: str, package: Package) -> str:
+    if not os.path.exists(package.root / path):
+        paths = [entry.path for entry in package.tree.entries]
+        elsewhere = [one for one in paths if os.path.basename(one) == os.path.basename(path)]
+        close = elsewhere or difflib.get_close_matches(path, paths, n=1, cutoff=0.8)
+        perhaps = f" (perhaps {close[0]} was meant)" if close else ""
+        return f"there is no file {path} in {package.root}{perhaps}. Correct the name, or submit from the directory that has it."
+    reason = package.why_left_out(path)
+    if reason is None:
+        return f"{path} is outside of {package.root}, which is what goes along. Submit from a directory that has all of the code."
+    can_come_back = reason in (Reason.GIT, Reason.IGNORE_FILE)
+    advice = f"Add the line '!/{path}' to {IGNORE_FILE}" if can_come_back else "Move it elsewhere"
+    return f"{path} is left out of the code ({reason}). {advice}."
