@@ -23,6 +23,7 @@ MAX_SEARCHED = 4096
 """Objects that are looked at in one search, the nearest ones first."""
 MAX_ELEMENTS = 64
 """Elements of each list, tuple or dict that are looked at."""
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _LEAVES = (
     str,
     bytes,
@@ -38,10 +39,7 @@ _LEAVES = (
     np.ndarray,
     np.generic,
     torch.Tensor,
-    torch.Generator,
-    np.random.Generator,
-    np.random.RandomState,
-    random.Random,
+    *GENERATORS,
 )
 
 
@@ -79,6 +77,11 @@ class OwnGenerators:
         """Put each back to where it was found."""
         for kept in self._kept.values():
             kept.rewind()
+
+
+def generators_in(owners: dict[str, object]) -> dict[str, object]:
+    """The generators that ``owners`` are or keep, by the path on which they were found."""
+    return {path: one for path, one in _reachable(owners) if _kept_of(one) is not None}
 
 
 def _global_generators() -> list[object]:
@@ -137,5 +140,4 @@ def _parts(one: object) -> Iterator[tuple[object, object]]:
 
 def generators_of_module(module: ModuleType) -> dict[str, object]:
     """A module's global generators by name."""
-    kinds = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
-    return {name: one for name, one in vars(module).items() if isinstance(one, kinds)}
+    return {name: one for name, one in vars(module).items() if isinstance(one, GENERATORS)}

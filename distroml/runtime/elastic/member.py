@@ -1,0 +1,241 @@
+"""One rank of an elastic run, through all generations that its process lives to see.
+
+A step is committed by an exchange at its end, in which each rank hands the others what only it has: its generators, buffers and
+values. So whoever has committed a step can replace any rank. A rank whose exchange broke goes back to its snapshot, or takes that
+of one that got through.
+
+The body of a ``for`` loop cannot be left from outside. After a failure it runs to its end without the others, and what it did is
+undone.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NoReturn
+
+import msgspec
+
+from distroml.errors import DistroMLError
+from distroml.reports import Marks, StepTiming, WorkerPhase
+from distroml.runtime.control.console import say
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.link import end_process
+from distroml.runtime.control.messages import Progress
+from distroml.runtime.elastic.gradients import BackwardWatch, GradientMean
+from distroml.runtime.elastic.launchers import Standalone, Worker
+from distroml.runtime.elastic.peers import compare
+from distroml.runtime.elastic.saving import Saver
+from distroml.runtime.elastic.settlement import SCRATCH, Holdings, settle
+from distroml.runtime.elastic.snapshot import Snapshot, write
+from distroml.runtime.elastic.state import State
+from distroml.runtime.script.relay_wire import Waiting
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.timing import StepClock
+
+STOPPED_EXIT = 128 + signal.SIGTERM
+"""As of any script that is asked to end."""
+ORDER_TIMEOUT_S = 10.0
+"""How long a rank that is about to end waits for its own worker to learn why."""
+COMPARE_EVERY = 100
+"""Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
+_STOP, _BUFFERS, _PARAMETERS = "#stop", "#buffers", "#parameters"
+
+
+class Member:
+    """The loop behind ``Run.steps``.
+
+    Args:
+        address: of the worker's relay; empty: this is no job.
+        is_pinned: whether the script may have its rank in a variable.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        total_steps: int,
+        address: str,
+        saver: Saver | None,
+        is_pinned: Callable[[], bool],
+    ) -> None:
+        self._state, self._total_steps = state, total_steps
+        self._saver, self._is_pinned = saver, is_pinned
+        self.step = 0
+        """Steps that are committed."""
+        self.in_step = False
+        self.syncs = True
+        """Whether a backward pass ends with the mean of all ranks."""
+        self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+        self._gradients = GradientMean(self.group, state.parameters, state.device)
+        self._watch = BackwardWatch(state.parameters, self._after_backward)
+        self._snapshot: Snapshot | None = None
+        self._settled_in = 0
+        self._marks = Marks()
+        self._timing: StepTiming | None = None
+        self._waited_s = 0.0
+        self._pid = os.getpid()
+        self._launcher = Worker(address, self._progress) if address else Standalone()
+
+    def steps(self) -> Iterator[int]:
+        """Each step that is still to do, and once more if it was not committed.
+
+        Raises:
+            SystemExit: the job is stopped or moved, and the state is saved.
+        """
+        try:
+            while True:
+                self._await_generation()
+                with suppress(CollectiveBroken):
+                    self._meet()
+                    yield from self._train()
+                    break
+        except GeneratorExit:
+            # A ``break`` or an error. What follows the loop must not go on with a step that does not count.
+            if self.group.broken and self._launcher.recovers and os.getpid() == self._pid:
+                self._hand_over("it left its loop in a step that a failure cut short")
+            raise
+        finally:
+            self._watch.close()
+            self._snapshot = None
+            if os.getpid() == self._pid:  # a forked child unwinds the loop too
+                self._launcher.leave()
+        if self.step < self._total_steps:
+            raise SystemExit(STOPPED_EXIT)
+
+    @contextmanager
+    def exchanging(self) -> Iterator[None]:
+        """Around collectives that the body of the loop causes: that is not to see a failure which will be repaired."""
+        began_s = time.monotonic()
+        try:
+            yield
+        except CollectiveBroken:
+            if not (self.in_step and self._launcher.recovers):
+                raise
+        self._waited_s += time.monotonic() - began_s
+
+    # --- between generations -----------------------------------------------------------------------------------
+
+    def _await_generation(self) -> None:
+        old = self.group
+        waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
+        old.close()
+        group = self._launcher.next_group(waiting)
+        if group is None:
+            self._hand_over("its rank or the world size changes, which it may have in a variable")
+        self._marks, self._timing = Marks(left_at=left_at), None
+        self.group = group
+
+    def _meet(self) -> None:
+        group, state, handover = self.group, self._state, self._launcher.handover_path
+        group.open()
+        self._gradients = GradientMean(group, state.parameters, state.device)
+        met_at = host_time()
+        paths = [one for one in (self._saver.path if self._saver else None, handover) if one]
+        held = Holdings(self._snapshot, self._settled_in, paths)
+        self._snapshot, source = settle(group, state, self._total_steps, held)
+        self._settled_in, self.step = group.generation, self._snapshot.step
+        state.restore(self._snapshot, group.rank)
+        if handover is not None:
+            handover.unlink(missing_ok=True)
+        if source != SCRATCH:
+            say(f"distroml: rank {group.rank} goes on after step {self.step}, from {source}")
+        self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
+
+    def _hand_over(self, why: str) -> NoReturn:
+        """Leave the snapshot to the next process of this worker, and wait to be killed."""
+        say(f"distroml: the script starts anew with the state of step {self.step}: {why}")
+        if self._snapshot is not None and self._launcher.handover_path is not None:
+            try:
+                write(self._snapshot, self._launcher.handover_path)
+            except DistroMLError as error:
+                say(str(error))
+        self._launcher.leave()
+        time.sleep(ORDER_TIMEOUT_S)
+        end_process(self.group.broken or why)
+
+    # --- within one --------------------------------------------------------------------------------------------
+
+    def _train(self) -> Iterator[int]:
+        clock, stop = StepClock(), False
+        while self.step < self._total_steps and not stop:
+            began_s, self._waited_s = time.monotonic(), 0.0
+            self.in_step = True
+            try:
+                yield self.step
+            finally:
+                self.in_step = False
+            self._average()  # what is left from no_sync: a lost rank would take it along
+            stop = self._commit()
+            self._save(last=stop or self.step == self._total_steps)
+            clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
+            self._timing = clock.timing()
+            if self._marks.stepped_at is None:
+                self._mark(stepped_at=host_time())
+        if self._marks.stepped_at is None:
+            self._save(last=True)
+        self.group.barrier()  # nobody gives up the snapshot before the file has it
+        if stop and self.step < self._total_steps:
+            self._launcher.stop.wait(ORDER_TIMEOUT_S)
+
+    def _after_backward(self) -> None:
+        if self.syncs:
+            self._average()
+
+    def _average(self) -> None:
+        if touched := self._watch.take():
+            with self.exchanging():
+                self._gradients.average(touched)
+
+    def _commit(self) -> bool:
+        """Make the step count; whether any rank is asked to stop."""
+        state, group, done = self._state, self.group, self.step + 1
+        group.check()
+        state.check_unchanged()
+        mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
+        if group.world_size > 1:
+            mine[_BUFFERS] = state.buffers()
+            if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
+                mine[_PARAMETERS] = state.fingerprint()
+        with self.exchanging():
+            own = compare(group, "the end of the step", mine)
+        if len(own.pop(_PARAMETERS, ())) > 1:
+            raise DistroMLError(
+                f"The ranks have different parameters after step {done}. What changes them must be the same on all: get "
+                "gradients from backward() outside of run.no_sync(), and give schedulers run.mean(loss), not a rank's own."
+            )
+        if len(buffers := own.pop(_BUFFERS, [])) > 1:
+            state.average_buffers(buffers)
+        stop = any(own.pop(_STOP))
+        if self._saver is not None:  # else this is no job either, and nobody would read it
+            self._snapshot = Snapshot(done, state.shared(self._snapshot), own, group.world_size)
+        self.step = done
+        return stop
+
+    def _save(self, *, last: bool) -> None:
+        saver, snapshot = self._saver, self._snapshot
+        if self.group.rank == 0 and saver and snapshot and (last or saver.is_due(self.step)):
+            saver.save(snapshot)
+
+    # --- telling -----------------------------------------------------------------------------------------------
+
+    def _mark(self, **marks: object) -> None:
+        self._marks = msgspec.structs.replace(self._marks, **marks)
+        self._launcher.report()
+
+    def _progress(self) -> Progress:
+        group = self.group
+        marks, blocked_s = self._marks, group.blocked_since_s
+        return Progress(
+            generation=group.generation,
+            phase=WorkerPhase.TRAINING if marks.restored_at else WorkerPhase.CONNECTING,
+            step=self.step,
+            epoch=0,
+            total_steps=self._total_steps,
+            marks=marks,
+            timing=self._timing,
+            waiting_s=0.0 if blocked_s is None else time.monotonic() - blocked_s,
+        )

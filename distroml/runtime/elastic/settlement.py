@@ -1,0 +1,106 @@
+"""Gives ranks that have just met the same snapshot: the furthest one in memory or in a file, else rank 0's first weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.errors import DistroMLError
+from distroml.runtime.elastic import snapshot as files
+from distroml.runtime.elastic.peers import compare
+from distroml.runtime.elastic.snapshot import Snapshot
+from distroml.runtime.elastic.state import State
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.worker.standings import NO_STATE, Standing, choose_source, gather_standings
+from distroml.runtime.worker.state_transfer import Transfer, pack
+
+SCRATCH = "scratch"
+
+
+class Holdings(NamedTuple):
+    """What a rank brings."""
+
+    snapshot: Snapshot | None
+    generation: int
+    """In which that was last agreed on; 0: there is none."""
+    paths: Sequence[Path]
+    """Where there may be a saved one."""
+
+
+def settle(
+    group: RankGroup, state: State, total_steps: int, held: Holdings
+) -> tuple[Snapshot, str]:
+    """The snapshot from which all go on, and for people where it came from.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+        DistroMLError: the ranks do not train the same thing, or the file is of no use.
+    """
+    snapshot = held.snapshot
+    saved = {} if snapshot else {files.step_in(one): one for one in held.paths if one.exists()}
+    # At the same step, memory wins over a file.
+    position = 2 * snapshot.step + 1 if snapshot else 2 * max(saved) if saved else NO_STATE
+    mine = Standing(position, total_steps, b"", state.layout, former=held.generation)
+    standings = gather_standings(group, mine)
+    _check_agreement(standings)
+    source = choose_source(standings, None)
+    if source is None:
+        source, origin = 0, SCRATCH
+        own = compare(group, "the start", state.own())
+        snapshot = Snapshot(0, state.shared(None), own, group.world_size)
+    elif standings[source].former:
+        origin = f"rank {source}"
+    else:
+        origin = "its saved state"
+        if group.rank == source:
+            snapshot = _read(saved[max(saved)], state)
+    return _share(group, snapshot, source, ranks_behind(standings, source)), origin
+
+
+def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
+    """Who needs the snapshot of ``source``. The same step of another generation may have other bits: worlds shrink."""
+    best = standings[source]
+    return [
+        rank
+        for rank, one in enumerate(standings)
+        if rank != source and (not one.former or one != best)
+    ]
+
+
+def _check_agreement(standings: Sequence[Standing]) -> None:
+    first = standings[0]
+    for rank, one in enumerate(standings):
+        if one.total_steps != first.total_steps:
+            raise DistroMLError(
+                f"Rank 0 calls run.steps({first.total_steps}) and rank {rank} run.steps({one.total_steps}); all need "
+                "the same number."
+            )
+        if one.model != first.model:
+            raise DistroMLError(
+                f"Rank {rank} has another model than rank 0, or other registered objects; all must give "
+                "distroml.elastic the same."
+            )
+
+
+def _read(path: Path, state: State) -> Snapshot:
+    snapshot = files.read(path)
+    if not state.fits(snapshot):
+        raise DistroMLError(
+            f"{path} was saved with another model or other registered objects. Remove the file to begin anew, or name "
+            "another one (save_to)."
+        )
+    return snapshot
+
+
+def _share(group: RankGroup, mine: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+    transfer = Transfer(group, source, behind)
+    if group.rank in behind:
+        arrived = transfer.receive()
+        return Snapshot.of_blob(arrived.blob, arrived.step)
+    assert mine is not None
+    if behind and group.rank == source:
+        transfer.send(pack(mine.as_blob(), mine.step))
+    elif behind:
+        transfer.attend()
+    return mine

@@ -1,0 +1,121 @@
+"""A run between two steps: what a step is rolled back to, what a newcomer is sent, and what is saved."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from blake3 import blake3
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.at_rest import from_store, to_store
+from distroml.runtime.training.state.tensor_bytes import tensor_view
+from distroml.runtime.training.state.train_state import StateBlob
+
+FORMAT = "1"
+_OWN = "#own"
+
+ByRank = dict[str, list[bytes]]
+"""Encoded objects by name: one entry for each rank, or a single one where all have the same."""
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """Shares no memory with the objects of the script."""
+
+    step: int
+    """Steps completed."""
+    shared: StateBlob
+    """Modules, optimizers and gradients."""
+    own: ByRank
+    world_size: int
+
+    def as_blob(self) -> StateBlob:
+        own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))
+        tensors = self.shared.tensors | {_OWN: torch.frombuffer(own, dtype=torch.uint8)}
+        return StateBlob(tensors, self.shared.values)
+
+    @classmethod
+    def of_blob(cls, blob: StateBlob, step: int) -> Snapshot:
+        tensors = dict(blob.tensors)
+        data = tensor_view(tensors.pop(_OWN))
+        own, world_size = msgspec.msgpack.decode(data, type=tuple[ByRank, int])
+        return cls(step, StateBlob(tensors, blob.values), own, world_size)
+
+
+def write(snapshot: Snapshot, path: Path) -> None:
+    """Replace the file, which is whole at any moment.
+
+    Raises:
+        DistroMLError: it cannot be written.
+    """
+    blob = snapshot.as_blob()
+    tensors = {name: one.cpu().contiguous() for name, one in blob.tensors.items()}
+    told = {
+        "elastic": FORMAT,
+        "step": str(snapshot.step),
+        "values": msgspec.json.encode(to_store(blob)).decode(),
+    }
+    draft = path.with_name(f"{path.name}.tmp")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        save_file(tensors, draft, told | {"blake3": _digest(tensors, told)})
+        with draft.open("rb") as file:
+            os.fsync(file.fileno())
+        draft.replace(path)
+    except (OSError, SafetensorError) as error:
+        raise DistroMLError(
+            f"distroml.elastic cannot save its state as {path}: {error}. Make room there, or name another file (save_to)."
+        ) from None
+
+
+def step_in(path: Path) -> int:
+    """Steps completed in a file; raises as ``read`` does."""
+    with _opened(path) as file:
+        return int(file.metadata()["step"])
+
+
+def read(path: Path) -> Snapshot:
+    """Undo ``write``.
+
+    Raises:
+        DistroMLError: the file is damaged, or of another kind.
+    """
+    with _opened(path) as file:
+        told, names = file.metadata(), file.keys()
+        tensors = {name: file.get_tensor(name).clone() for name in names}
+        if told["blake3"] != _digest(tensors, told):
+            raise ValueError("its bytes are not those that were written")
+        values = from_store(msgspec.json.decode(told["values"]))
+        return Snapshot.of_blob(StateBlob(tensors, values), int(told["step"]))
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    try:
+        with safe_open(path, "pt") as file:
+            if (file.metadata() or {}).get("elastic") != FORMAT:
+                raise ValueError("it is no state that this version of distroml.elastic writes")
+            yield file
+    except (OSError, SafetensorError, ValueError, KeyError) as error:
+        raise DistroMLError(
+            f"The run cannot go on from {path}: {error}. Remove the file to begin anew, or name another one (save_to)."
+        ) from None
+
+
+def _digest(tensors: dict[str, Tensor], told: dict[str, str]) -> str:
+    digest = blake3((told["step"] + told["values"]).encode())
+    for name in sorted(tensors):
+        digest.update(name.encode())
+        if tensors[name].numel():
+            digest.update(tensor_view(tensors[name]))
+    return digest.hexdigest()
