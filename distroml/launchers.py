@@ -83,7 +83,8 @@ _TORCHRUN: Final = _COMMON | _options(
 )
 _TORCH_LAUNCH: Final = _TORCHRUN | _options(("--use-env", _Effect.SETTING, "no_local_rank"))
 _ACCELERATE: Final = _COMMON | _options(
-    ("--num-processes=", _Effect.SETTING, "per_node"),  # of all machines, which count as one
+    ("--num-processes=", _Effect.SETTING, "total"),
+    ("--num-machines=", _Effect.SETTING, "nodes"),
     ("--cpu", _Effect.VARIABLE, "ACCELERATE_USE_CPU"),
     ("--debug", _Effect.VARIABLE, "ACCELERATE_DEBUG_MODE"),
     ("--mixed-precision=", _Effect.VARIABLE, "ACCELERATE_MIXED_PRECISION"),
@@ -93,7 +94,7 @@ _ACCELERATE: Final = _COMMON | _options(
     ("--dynamo-use-dynamic", _Effect.VARIABLE, "ACCELERATE_DYNAMO_USE_DYNAMIC"),
     ("--dynamo-use-fullgraph", _Effect.VARIABLE, "ACCELERATE_DYNAMO_USE_FULLGRAPH"),
     ("--num-cpu-threads-per-process=", _Effect.VARIABLE, "OMP_NUM_THREADS"),
-    ("--multi-gpu --num-machines= --machine-rank= --same-network", _Effect.NEEDLESS, _MEETING),
+    ("--multi-gpu --machine-rank= --same-network", _Effect.NEEDLESS, _MEETING),
     ("--main-process-ip= --main-process-port=", _Effect.NEEDLESS, _MEETING),
     ("-q --quiet", _Effect.NEEDLESS, _OUTPUT),
     ("--gpu-ids=", _Effect.REFUSED, _DEVICES),
@@ -296,26 +297,28 @@ def _needless(launcher: _Launcher, given: Mapping[str, str]) -> list[str]:
 def _set_workers(
     document: dict[str, Any], launcher: _Launcher, settings: Mapping[str, str]
 ) -> list[str]:
-    """Set the number of workers where the launcher has one; returns notes."""
-    workers = document.get("resources", {}).get("workers")
+    """Set the numbers of workers and nodes where the launcher has them; returns notes."""
+    bounds = [_count(text, "nodes") for text in settings.get("nodes", "1").split(":", 1)]
+    fewest_nodes, nodes = bounds[0], bounds[-1]
+    if nodes != 1:
+        _set(document, "resources.nodes", nodes)
     per_node = settings.get("per_node", "auto" if launcher.takes_all_devices else None)
-    if per_node in _ALL_DEVICES:
-        if workers is None:
-            raise _wrong(
-                f"{launcher.name} would start as many ranks as this machine has devices. Say how many the job is to have, with "
-                "--workers or resources.workers."
-            )
-        return [
-            f"The number of ranks is {workers}, whatever {launcher.name} would find on this machine."
-        ]
-    if per_node is None and settings.get("nodes", "1") == "1":
+    if "total" in settings:
+        _set(document, "resources.workers", _count(settings["total"], "processes"))
+    elif per_node not in _ALL_DEVICES and (per_node is not None or nodes != 1):
+        ranks = 1 if per_node is None else _count(per_node, "processes")
+        _set(document, "resources.workers", ranks * nodes)
+    workers = document.get("resources", {}).get("workers")
+    if fewest_nodes != nodes and workers and nodes:
+        _set(document, "resources.min_workers", max(1, workers * fewest_nodes // nodes))
+    if "total" in settings or per_node not in _ALL_DEVICES:
         return []
-    ranks = _count(per_node or "1", "processes")
-    fewest, colon, most = settings.get("nodes", "1").partition(":")
-    _set(document, "resources.workers", ranks * _count(most if colon else fewest, "nodes"))
-    if colon and fewest != most:
-        _set(document, "resources.min_workers", ranks * _count(fewest, "nodes"))
-    return []
+    if workers is None:
+        raise _wrong(
+            f"{launcher.name} would start as many ranks as this machine has devices. Say how many the job is to have, with "
+            "--workers or resources.workers."
+        )
+    return [f"There are {workers} ranks, whatever {launcher.name} would find on this machine."]
 
 
 def _command(

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from distroml.cli.context import STDIN
-from distroml.client.submission import with_shorthands_expanded
+from distroml.client.submission import validated, with_shorthands_expanded
 from distroml.errors import InvalidSpec
-from distroml.spec import JobSpec, convert_spec
+from distroml.spec import JobSpec
 from distroml.spec_checks import value_types
 from distroml.text import documents, json_text
 from distroml.text.decoding import Unreadable, decode
@@ -55,7 +55,7 @@ def read_spec(
     try:
         document = with_shorthands_expanded(document)
         make_whole(document, types)
-        convert_spec(document)
+        validated(document)
         msgspec.json.encode(document)
     except InvalidSpec as error:
         raise type(error)(f"{where}{error.detail}", field=error.field) from None

@@ -30,6 +30,7 @@ def submit(
     script: str | None = None,
     workers: int | None = None,
     min_workers: int | None = None,
+    nodes: int | None = None,
     name: str | None = None,
     code: str | None = None,
     no_code: Switch = False,
@@ -52,6 +53,7 @@ def submit(
         script: the command that each worker runs, as one word; the same as writing it after --.
         workers: number of ranks.
         min_workers: fewest ranks to run with while slots are missing.
+        nodes: over how many nodes the ranks of a script are spread; default: as few as possible.
         name: of the job; default: that of the script.
         code: directory that goes along; default for a script: the current one.
         no_code: send no files; the nodes have the script.
@@ -76,6 +78,7 @@ def submit(
         "script": script,
         "resources.workers": workers,
         "resources.min_workers": min_workers,
+        "resources.nodes": nodes,
         "name": name,
         "secrets": secret,
         "environment": environment,

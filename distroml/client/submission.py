@@ -20,7 +20,7 @@ from distroml.client.code.package import Package, pack
 from distroml.client.code.selection import Reason
 from distroml.errors import CodeMissing, InvalidSpec
 from distroml.launchers import python_command, without_launcher
-from distroml.spec import convert_spec
+from distroml.spec import JobSpec, convert_spec
 from distroml.spec_scripts import command_of
 from distroml.trees import is_name
 
@@ -71,6 +71,11 @@ def _word(value: object, field: str) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+def validated(document: Json) -> JobSpec:
+    """As ``convert_spec``, for a document in which a script has code unless it says otherwise."""
+    return convert_spec({"code": ".", **document} if document.get("script") else document)
+
+
 def prepare(
     described: Mapping[str, Any], beside: Path = Path(), *, package: Package | None = None
 ) -> Submission:
@@ -86,9 +91,9 @@ def prepare(
         InvalidSpec: a field is wrong, the code is over a limit, or a file that the job names does not go along.
     """
     document = with_shorthands_expanded(described)
-    convert_spec(document)
+    validated(document)
     document, notes = without_launcher(document)
-    spec = convert_spec(document)
+    spec = validated(document)
     words = command_of(spec.script or "")
     at = _script_index(words)
     if words:

@@ -143,6 +143,8 @@ class Transport:
                 )
             if status not in _TRY_ELSEWHERE:
                 return _accepted(status, answer)
+        except Unavailable as error:
+            why = error.detail
         except (library().ClientError, OSError) as error:
             if isinstance(error.__cause__, DistroMLError):  # raised by ``chunks``
                 raise error.__cause__ from None

@@ -106,6 +106,8 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
     if "./" in names:
         return None
     ignored = {_composed(prefix + name).rstrip("/") for name in names if name}
+    # A directory that only has ignored things in it is listed along with them, and is not ignored itself.
+    ignored -= {path.rpartition("/")[0] for path in ignored}
     return lambda path: _composed(path).rstrip("/") in ignored
 
 

@@ -46,13 +46,13 @@ class Reason(StrEnum):
     SPECIAL = "socket, pipe or device"
 
 
-_MARKS: Final = (
-    (Reason.ENVIRONMENT, {"pyvenv.cfg"}),
-    (Reason.ENVIRONMENT, {"conda-meta"}),
-    (Reason.CACHE, {"CACHEDIR.TAG"}),
-    (Reason.NODE, {"raft", "history"}),
-)
-"""What a directory is, whatever it is called, where it has all of these names in it."""
+_MARKS: Final = {
+    "pyvenv.cfg": Reason.ENVIRONMENT,
+    "conda-meta": Reason.ENVIRONMENT,
+    "CACHEDIR.TAG": Reason.CACHE,
+    "raft/lock": Reason.NODE,
+}
+"""What a directory is, whatever it is called, where it has this in it."""
 
 
 class Selection(NamedTuple):
@@ -101,12 +101,14 @@ class _Walk:
         self._patterns = Patterns(own) if own.exists() else None
 
     def directory(self, prefix: str, scope: _Scope) -> None:
+        if scope.excluded and not os.access(self._root / prefix, os.R_OK | os.X_OK):
+            return
         with os.scandir(self._root / prefix) as listing:
             children = {child.name: child for child in listing}
-        marked = next((reason for reason, marks in _MARKS if marks <= children.keys()), None)
-        if marked and prefix:
-            self.found.left_out[prefix] = marked
-            return
+        for mark, reason in _MARKS.items():
+            if prefix and mark.split("/")[0] in children and (self._root / prefix / mark).exists():
+                self.found.left_out[prefix] = reason
+                return
         scope = self._with_rules_of(prefix, scope, set(children))
         before = self.found.entry_count
         for name in sorted(children.keys() - _VERSION_CONTROL):

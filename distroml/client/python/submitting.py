@@ -31,6 +31,7 @@ class Options(TypedDict, total=False):
 
     workers: int
     min_workers: int
+    nodes: int
     name: str
     code: str | os.PathLike[str] | None
     """The directory that goes along; default: the current one. None: no files."""
@@ -65,7 +66,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
     Args:
         target: a file, a command, or a function, which may be one of a notebook's cell.
         args: its arguments.
-        options: workers, min_workers, name, code, env, secrets, environment, on_restart, keep, standby, max_restarts,
+        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart, keep, standby, max_restarts,
             time_limit_s, priority, url and quiet are about the job. Other keywords are arguments of the function.
 
     Raises:
@@ -129,7 +130,7 @@ def _document(options: Options) -> Json:
         if value is not None or name == "code"
     }
     resources = {
-        name: document.pop(name) for name in ("workers", "min_workers") if name in document
+        name: document.pop(name) for name in ("workers", "min_workers", "nodes") if name in document
     }
     return document | {"resources": resources}
 
@@ -155,7 +156,9 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
     directory = document.get("code", ".")
     package = Package() if directory is None else pack(directory)
     named = {"name": job_name(functions.name_of(function)), "script": functions.COMMAND}
-    prepared = prepare(named | document | {"code": "."}, package=functions.with_script(package))
+    prepared = prepare(
+        named | document | {"code": str(package.root)}, package=functions.with_script(package)
+    )
     return Submission(
         prepared.document, prepared.package, [] if directory is None else package.notes()
     )
