@@ -48,11 +48,11 @@ def test_links_lead_somewhere(document: Path) -> None:
             assert heading in _anchors(found), target
 
 
-def test_every_page_is_in_the_readme_or_in_the_overview_of_the_architecture() -> None:
-    overview = ROOT / "docs" / "architecture.md"
+def test_every_page_is_in_the_readme_or_in_an_overview() -> None:
+    overviews = (ROOT / "docs" / "architecture.md", ROOT / "docs" / "scripts.md")
     linked = {
         (document.parent / target).resolve()
-        for document in (ROOT / "README.md", overview)
+        for document in (ROOT / "README.md", *overviews)
         for target in re.findall(r"\]\(([^)#]+)", document.read_text())
     }
     assert set((ROOT / "docs").rglob("*.md")) <= linked
@@ -78,7 +78,8 @@ def test_the_overview_of_the_architecture_has_every_folder_and_no_other() -> Non
 
 def test_flags_of_the_node_named_in_the_readme_exist() -> None:
     known = {word.strip("[],()") for word in build_parser().format_help().split()}
-    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - {"--follow"}:
+    of_submit = {"--code", "--follow", "--lr", "--workers"}
+    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_submit:
         assert flag in known, flag
 
 
@@ -100,7 +101,7 @@ def test_every_command_of_a_group_is_described_and_no_other(app: App) -> None:
 
 
 def test_every_route_is_described_and_no_other() -> None:
-    described = re.findall(r"`(GET|POST|DELETE) (/[^`?]*)`", _table(API, "request"))
+    described = re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", _table(API, "request"))
     served = {(route.method, route.path.replace("{job_id}", "{id}")) for route in ROUTES}
     assert set(described) == served
 
