@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -95,13 +96,13 @@ class Member:
                     break
         except GeneratorExit:
             # A ``break`` or an error. What follows the loop must not go on with a step that does not count.
-            if self.group.broken and self._launcher.recovers and os.getpid() == self._pid:
+            if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
             raise
         finally:
             self._watch.close()
             self._snapshot = None
-            if os.getpid() == self._pid:  # a forked child unwinds the loop too
+            if self._has_threads():
                 self._launcher.leave()
         if self.step < self._total_steps:
             raise SystemExit(STOPPED_EXIT)
@@ -116,6 +117,10 @@ class Member:
             if not (self.in_step and self._launcher.recovers):
                 raise
         self._waited_s += time.monotonic() - began_s
+
+    def _has_threads(self) -> bool:
+        """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""
+        return not sys.is_finalizing() and os.getpid() == self._pid
 
     # --- between generations -----------------------------------------------------------------------------------
 

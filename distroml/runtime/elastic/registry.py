@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
 from distroml.runtime.elastic import values
+from distroml.runtime.elastic.batches import Batches
 from distroml.runtime.training.state.own_generators import GENERATORS
 
 _PLACE_VARIABLES = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})
@@ -77,6 +79,16 @@ class Registry:
                     f"The {type(one).__name__} '{name}' is not registered, so a failure would put it out of step. Pass it "
                     f"too: distroml.elastic(model, optimizer, {name})."
                 )
+
+    def warn_of_loaders(self, variables: Mapping[str, object]) -> None:
+        """Not refused: a loader that is read whole within a step, as for an evaluation, has no place to keep."""
+        loaders = [name for name, one in variables.items() if isinstance(one, DataLoader)]
+        if loaders and not any(isinstance(one, Batches) for one in self.others.values()):
+            warnings.warn(
+                f"The DataLoader '{loaders[0]}' would lose its place in a failure. If steps take their batches from it, "
+                f"use batches = run.batches({loaders[0]}) and next(batches).",
+                stacklevel=3,
+            )
 
     def check_optimizer(self, optimizer: Optimizer, *_: object) -> None:
         """Torch's hook before the step of any optimizer.

@@ -157,6 +157,7 @@ class Run:
         caller = sys._getframe(1)
         variables = {**caller.f_globals, **caller.f_locals}
         self._registry.check_complete(variables)
+        self._registry.warn_of_loaders(variables)
         generators = {name: one for name, one in variables.items() if isinstance(one, GENERATORS)}
         state = State(self._registry, generators)
         # A GPU was chosen by the local rank.

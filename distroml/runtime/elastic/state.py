@@ -101,7 +101,7 @@ class State:
             dense, is_sparse = saved or (None, False)
             parameter.grad = dense.to_sparse(1) if is_sparse else dense
         for name, by_rank in snapshot.own.items():
-            values.restore(self._own[name], by_rank[rank % len(by_rank)], self.device)
+            values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
         if rank >= snapshot.world_size:  # it must not draw what another rank does
             self._randomness.seed(torch.initial_seed(), snapshot.step, rank)
 

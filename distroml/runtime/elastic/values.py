@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from argparse import Namespace
 from collections import deque
+from enum import Enum
 from types import SimpleNamespace
 from typing import Any
 
@@ -51,7 +52,7 @@ def encode(thing: Any, name: str) -> bytes:
     return msgspec.msgpack.encode((plain, tensors))
 
 
-def restore(thing: Any, data: bytes, device: torch.device) -> None:
+def restore(thing: Any, name: str, data: bytes, device: torch.device) -> None:
     """Give it the state that ``encode`` took."""
     plain, listed = msgspec.msgpack.decode(data, type=_Encoded)
     tensors = {
@@ -63,7 +64,7 @@ def restore(thing: Any, data: bytes, device: torch.device) -> None:
         thing.load_state_dict(saved)
     elif isinstance(thing, Tensor):
         thing.data = saved if thing.shape != saved.shape else thing.data.copy_(saved.detach())
-    else:
+    elif encode(thing, name) != data:
         _updated(thing, saved)
 
 
@@ -104,4 +105,6 @@ def _updated(live: Any, saved: Any) -> Any:
 
 def _inner(live: Any, saved: Any) -> Any:
     """An array in a container is replaced, as a tensor is: the step may have put one there whose memory is another's."""
+    if isinstance(live, Enum):
+        return next((one for one in type(live) if one.value == saved), saved)
     return saved if isinstance(live, np.ndarray) else _updated(live, saved)
