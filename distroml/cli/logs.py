@@ -15,6 +15,7 @@ from distroml.cli.terminal import has_colours, log_line, note
 from distroml.cli.watch import NOW, exit_code
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import shown_status
+from distroml.errors import Unavailable
 from distroml.model import TERMINAL, WAITING
 
 DEFAULT_TAIL = 200
@@ -102,7 +103,7 @@ async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int
                 if is_news and not as_json and event.get("reason") not in (None, "", told):
                     told = event["reason"]
                     note(f"{status}: {told}")
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
         note(
             f"The job goes on; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
         )

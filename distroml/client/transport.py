@@ -242,12 +242,12 @@ class Transport:
         failover = self._failover(persist=True)
         while (attempt := failover.next(_now())) is not None:
             await asyncio.sleep(attempt.wait_s)
-            why = "the stream closed before its end event"
+            why, delivered = "the stream closed before its end event", False
             try:
                 async with aclosing(self._events(attempt, job_path, cursor, types)) as events:
                     async for event in events:
                         cursor = event.get("cursor", cursor)
-                        failover.renew(_now() + self.timeout_s)
+                        delivered = True
                         self._preferred = failover.index
                         yield event
                         if event.get("type") == END_EVENT:
@@ -261,6 +261,8 @@ class Transport:
                 why = f"HTTP {error.status}"
             except (aiohttp.ClientError, OSError) as error:
                 why = causes.of_error(error, attempt.url)
+            if delivered:  # counted from the break, since a job may have been quiet for hours
+                failover.renew(_now() + self.timeout_s)
             failover.failed(why, reached=True)
             await asyncio.sleep(RESUME_PAUSE_S)
         raise failover.error(f"stream of {job_path}")

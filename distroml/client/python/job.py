@@ -50,6 +50,7 @@ class Job(Generic[_Result]):
     def __init__(self, job_id: str, *, url: str | Sequence[str] | None = None) -> None:
         self.id = job_id
         self._urls = client_for(url).urls
+        self._settled = False
 
     @property
     def _client(self) -> Client:
@@ -96,6 +97,7 @@ class Job(Generic[_Result]):
 
     def logs(self, rank: int | None = None, *, tail: int = MAX_LINES) -> str:
         """The last lines that one rank wrote, or those of all ranks with ``[rank]`` before each."""
+        self._settle()
         lines = self._client.logs(self.id, rank=rank, tail=tail)["lines"]
         form = "[{rank}] {line}" if rank is None else "{line}"
         return _Lines("\n".join(form.format_map(line) for line in lines))
@@ -110,11 +112,12 @@ class Job(Generic[_Result]):
         Raises:
             NotFound: the job has ended without such a metric.
         """
+        self._settle()
         page = self._client.metrics(self.id, name=name, max_points=MAX_POINTS if name else 1)
         if name is None:
             return numbers(page["latest"], page.get(NOT_FINITE))
         series = page["series"][0]
-        if not series["steps"] and self.done():
+        if not series["steps"] and self._settled:
             raise NotFound(
                 f"Job {self.id} has no metric {name!r}; it has: {', '.join(page['names']) or 'none'}. A script reports one "
                 f"with distroml.log({{{name!r}: value}})."
@@ -176,6 +179,12 @@ class Job(Generic[_Result]):
         if timeout_s is not None and timeout_s <= 0 and self.done():
             return self.describe()
         return self._client.wait(self.id, timeout_s)
+
+    def _settle(self) -> None:
+        """The last lines and metrics may reach a node after the job's end does. Its stream ends only once they are there."""
+        if not self._settled and self.done():
+            list(self._client.stream(self.id, "now", types=("state",)))
+            self._settled = True
 
     def _returned(self) -> Any:
         try:

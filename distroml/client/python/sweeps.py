@@ -168,7 +168,9 @@ def _value(job: Job[Any], metric: str | None) -> float:
         with contextlib.suppress(TypeError, ValueError):
             return float(result)
     name = metric or DEFAULT_METRIC
-    values = {**job.metrics(), **(result if isinstance(result, Mapping) else {})}
+    values = result if isinstance(result, Mapping) else {}
+    if name not in values:
+        values = {**job.metrics(), **values}
     if name not in values:
         raise NotFound(
             f"There is no {name!r} to compare. Return a number, report one with distroml.log, or choose with metric= among: "
