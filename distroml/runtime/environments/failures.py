@@ -81,8 +81,7 @@ def diagnose(output: str, exit_code: int, torch: str) -> Unmet:
         return Unmet("was refused by a package index. Give it credentials, as a secret of the job")
     if _UNREACHABLE.search(text):
         return Hindered(
-            "needs a package index that cannot be reached. Check the node's network and the index's URL, or send wheels "
-            "along (--find-links)"
+            "needs a package index that cannot be reached. Check its URL and the network"
         )
     if _HASH.search(text):
         return Unmet("has a hash that a package does not match. Lock it again if that is expected")
