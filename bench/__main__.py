@@ -30,6 +30,7 @@ BENCHMARKS = {
     "consensus": "writes per second and their latency on three nodes with fsync, beside etcd",
     "failover": "SIGKILL of the leader to the next acknowledged write, and that none is lost, beside etcd",
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
+    "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "elections": "leader changes that nobody needed while a job trains on all slots",

@@ -142,7 +142,7 @@ async def _launched(spec: JobSpec, directory: Path, *arguments: str) -> AsyncIte
     with tempfile.TemporaryDirectory(dir=directory) as place:
         script = ("bench.torchrun_ddp", "--spec", write_spec(spec, place), *arguments)
         options = ("--standalone", "--nproc-per-node", str(spec.resources.workers))
-        async with launched(options, script, Path(place), _OWN_STORES) as peer:
+        async with launched(options, script, Path(place), OWN_STORES) as peer:
             yield peer
 
 
@@ -190,4 +190,4 @@ def write_spec(spec: JobSpec, place: str) -> str:
 
 # With a store of its own each attempt finds fresh addresses. By default attempts share the agent's store, find the
 # dead attempt's addresses there and fail again and again.
-_OWN_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+OWN_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}

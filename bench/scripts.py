@@ -1,0 +1,142 @@
+"""People's own scripts: how fast one is back after a kill, how fast it starts, and what sending its code costs.
+
+The same script of four ranks runs on three real nodes and under ``torchrun --standalone``, in turns.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+
+import aiohttp
+
+from bench import ours
+from bench.launchers import Launch, by_torchrun, by_us
+from bench.live_job import WORKERS, cluster_at
+from bench.parts import Bench, Part, Say, run_parts
+from bench.table import Aim, Row, alone, compare, median
+from distroml import trees
+from distroml.client.code.package import pack
+from distroml.local_cluster import LocalCluster
+
+ROUNDS, QUICK_ROUNDS = 5, 1
+FILES, FILES_PER_FOLDER, FILE_BYTES = 1000, 20, 8 * 1024
+PEER = "torchrun"
+RECOVERY_AIMS = {"standby": Aim("ratio", ">=", 10), "cold": None, "elastic": Aim("ratio", ">=", 20)}
+
+
+async def kill(bench: Bench[int]) -> list[Row]:
+    """SIGKILL of a rank: with standby processes, without them, and with ``distroml.elastic``."""
+    taken = await _in_turns(bench, [*RECOVERY_AIMS, PEER], Launch.recovery_s)
+    return [
+        compare(
+            f"kill -9 of 1 of {WORKERS} ranks to the next step: {side}",
+            "s",
+            "lower",
+            ours=taken[side],
+            peer_name="torchrun, restarting",
+            peer=taken[PEER],
+            aim=aim,
+        )
+        for side, aim in RECOVERY_AIMS.items()
+    ]
+
+
+async def start(bench: Bench[int]) -> list[Row]:
+    """From sending the code to nodes that run already, and from the start of torchrun."""
+    taken = await _in_turns(bench, ["standby", PEER], Launch.first_step_s)
+    what, peer = f"submit to first step, {WORKERS} ranks", "torchrun --standalone"
+    return [compare(what, "s", "lower", ours=taken["standby"], peer_name=peer, peer=taken[PEER])]
+
+
+async def resubmit(bench: Bench[int]) -> list[Row]:
+    """A submit of files that the cluster has, beside one without code."""
+    code = _project(bench.directory / "code")
+    again, bare, wanted = [], [], []
+    async with cluster_at(bench.directory) as cluster:
+        first_s = await _submit_s(cluster, code)
+        for number in range(bench.scale):
+            bench.say(f"resubmit: round {number + 1}")
+            wanted.append(await _files_wanted(cluster, code))
+            bare.append(await _submit_s(cluster, None))
+            again.append(await _submit_s(cluster, code))
+    what = f"second submit of {FILES:,} files"
+    return [
+        alone(f"first submit of {FILES:,} files", [first_s]),
+        alone(f"{what}: files to send", wanted, unit="1", aim=Aim("ours", "<=", 0)),
+        alone(
+            f"{what}: more than one without code",
+            [one - other for one, other in zip(again, bare, strict=True)],
+            aim=Aim("ours", "<", 0.3),
+            note=f"{median(again):.3f} s beside {median(bare):.3f} s",
+        ),
+    ]
+
+
+async def _in_turns(
+    bench: Bench[int], sides: Sequence[str], measure: Callable[[Launch], Awaitable[float]]
+) -> dict[str, list[float]]:
+    """Seconds by side; who goes first changes from round to round."""
+    taken: dict[str, list[float]] = {side: [] for side in sides}
+    async with cluster_at(bench.directory) as cluster:
+        for number in range(bench.scale):
+            turn = number % len(sides)
+            for side in (*sides[turn:], *sides[:turn]):
+                async with _launch(side, cluster, bench.directory / f"{side}-{number}") as launch:
+                    taken[side].append(await measure(launch))
+                bench.say(f"round {number + 1}, {side}: {taken[side][-1]:.2f} s")
+    return taken
+
+
+def _launch(side: str, cluster: LocalCluster, place: Path) -> AbstractAsyncContextManager[Launch]:
+    place.mkdir()
+    if side == PEER:
+        return by_torchrun(place)
+    if side == "elastic":
+        return by_us(cluster, place, "--elastic")
+    return by_us(cluster, place, standby=side == "standby")
+
+
+def _project(folder: Path) -> Path:
+    rng = random.Random(0)
+    for number in range(FILES):
+        file = folder / f"package_{number // FILES_PER_FOLDER}" / f"module_{number}.py"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"# {rng.randbytes(FILE_BYTES // 2).hex()}\n")
+    return folder
+
+
+async def _submit_s(cluster: LocalCluster, code: Path | None) -> float:
+    """Until the job is acknowledged; listing and hashing the files count."""
+    async with cluster.client() as client:
+        began_s = time.monotonic()
+        name = await client.upload_code(code) if code else None
+        job = await client.submit({"script": "true", "code": name})
+        taken_s = time.monotonic() - began_s
+        await client.wait(job["job_id"], ours.RUN_TIMEOUT_S)
+    return taken_s
+
+
+async def _files_wanted(cluster: LocalCluster, code: Path) -> int:
+    """How many a node asks for; a client sends these and no others."""
+    async with aiohttp.request(
+        "POST",
+        f"{cluster.urls[0]}/api/code",
+        data=trees.encode(pack(code).tree),
+        headers={"Content-Type": "application/json"},
+        raise_for_status=True,
+    ) as answer:
+        return len((await answer.json())["missing"])
+
+
+PARTS: dict[str, Part[int]] = {"kill": kill, "start": start, "resubmit": resubmit}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    return await run_parts(PARTS, only, QUICK_ROUNDS if quick else ROUNDS, directory, say)
