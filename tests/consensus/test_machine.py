@@ -40,6 +40,7 @@ from tests.builders import (
     running,
     submit,
 )
+from tests.consensus.test_folders import commit_folder
 
 _LOUD = Cause(
     kind=FailureKind.ERROR,
@@ -878,6 +879,7 @@ COMMANDS = st.one_of(
     st.builds(lambda j: c.LimitRun(job_id=j, reason="r"), _JOB),
     st.builds(lambda j: c.StopRecovering(job_id=j, reason="r"), _JOB),
     st.builds(lambda level: c.RaiseLevel(level=level), st.integers(levels.FIRST, levels.NEWEST)),
+    st.builds(commit_folder, _JOB, _GENERATION, _GENERATION, st.sampled_from("ab")),
     st.builds(lambda j: c.RemoveJob(job_id=j), _JOB),
     st.builds(lambda j, g: form(j, g, members("a", "b")), _JOB, _GENERATION),
     st.builds(lambda j, g: c.MarkRunning(job_id=j, generation=g, total_steps=9), _JOB, _GENERATION),

@@ -7,7 +7,6 @@ import errno
 import time
 from collections import defaultdict
 from collections.abc import Collection
-from enum import Enum, auto
 from itertools import islice
 
 from distroml import trees
@@ -22,7 +21,7 @@ from distroml.runtime.folder.saves import Save, Since, Stamps
 from distroml.runtime.folder.scanning import Listing, Scanner
 from distroml.runtime.folder.union import Entries, up_to
 from distroml.runtime.folder.versions import Versions
-from distroml.runtime.folder.writers import Writers
+from distroml.runtime.folder.writers import Scripts, Writers
 
 MAX_FILES = 50_000
 """That one node keeps of a run. The last tenth is for checkpoints, so that an unpacked dataset does not crowd them out."""
@@ -36,17 +35,6 @@ LOG_BYTES_PER_S = 1024**2
 RETRY_S = 5.0
 ANNOUNCED_S = 5.0
 """By then every node that writes into a series of checkpoint directories has said so in a commit."""
-
-
-class Scripts(Enum):
-    """What has become of those who write."""
-
-    RUNNING = auto()
-    KILLED = auto()
-    """And are to start again, soon."""
-    ENDED = auto()
-    """Not in good order."""
-    DONE = auto()
 
 
 class Keeper:
@@ -133,6 +121,8 @@ class Keeper:
 
     def _try(self, group: str, files: Stamps) -> None:
         if self._scripts is Scripts.RUNNING and group in self._due_s:
+            return
+        if self._scripts is Scripts.KILLED and files.items() <= self._ledger.unkept.items():
             return
         try:
             if group in files and self._is_log(group):
@@ -266,7 +256,7 @@ class Keeper:
             if not self._writers.are_well():
                 return False
             ledger.closed |= files
-        return all(
+        return self._scripts is Scripts.STOPPED or all(
             complete[path] or stamp in (ledger.closed.get(path), ledger.renamed.get(path))
             for path, stamp in files.items()
         )
@@ -291,6 +281,8 @@ class Keeper:
             or files <= ledger.unkept.items()
         ):
             return True
+        if self._scripts is Scripts.STOPPED:
+            return not saves.doubt(save)
         this = save.checkpoint
         begun = map(names.checkpoint_of, self._pending.groups) if this else ()
         since = Since(
@@ -302,7 +294,7 @@ class Keeper:
             repeats=self._pending.repeats(group, save, self._now_s),
         )
         over = saves.is_over(save, since)
-        if over and this and not saves.is_over(save, Since(followed=since.followed)):
+        if over and saves.is_presumed(save, since):
             ledger.presumed.add(group)
         return over
 
@@ -311,12 +303,11 @@ class Keeper:
         return self._stepped_ns > last_ns if self._stepped_ns else None
 
     def _withdraw_presumed(self, group: str, listed: Stamps) -> None:
-        """A checkpoint directory that gets other kinds of files was not whole after all."""
+        """A first save that gets other kinds of files was not whole after all."""
         ledger = self._ledger
         if group in ledger.presumed:
             ledger.presumed.remove(group)
-            kept = self._kept[group]
-            if {*map(names.shape_of, listed)}.isdisjoint(map(names.shape_of, kept)):
+            if saves.continues(self._kept[group].values(), listed):
                 for path in self._kept.pop(group):
                     del ledger.entries[path]
                     if stamp := ledger.settled.pop(path, None):
@@ -391,6 +382,13 @@ class Keeper:
             if path in files and ledger.settled.get(path) != files[path]
         }
         ledger.logs &= files.keys()
+        # Once training has gone on for a while, what comes is another save.
+        settled_ns = self._stepped_ns - saves.QUIET_S * 1e9
+        ledger.presumed &= {
+            names.group_of(path)
+            for path, stamp in files.items()
+            if ledger.presumed and stamp.modified_ns > settled_ns
+        }
         busy = set(map(names.group_of, self.in_use))
         self._open_since_s = {
             group: at_s for group, at_s in self._open_since_s.items() if group in busy

@@ -49,7 +49,7 @@ class Ledger(Struct, kw_only=True):
     logs: set[str] = set()
     """Files that turned out to be logs."""
     presumed: set[str] = set()
-    """Checkpoint directories that count as whole although no earlier one says what belongs in them."""
+    """Groups that count as whole although no earlier save says what belongs in them."""
     needed: list[str] = []
     """Of each series, the newest checkpoint directory that each other node has committed."""
     unfinished: tuple[str, ...] = ()

@@ -11,7 +11,6 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.messages import Join, NeedCode, NeedFolder
 from distroml.runtime.folder import names
 from distroml.runtime.folder.code import fetching, place
-from distroml.runtime.folder.keeper import Scripts
 from distroml.runtime.folder.layout import Check, remove
 from distroml.runtime.folder.ledger import Ledger, load
 from distroml.runtime.folder.notices import say_of
@@ -26,7 +25,7 @@ from distroml.runtime.folder.union import (
     without,
     without_clashes,
 )
-from distroml.runtime.folder.writers import Status
+from distroml.runtime.folder.writers import Scripts
 from distroml.trees import Entry
 
 
@@ -46,9 +45,11 @@ class Restorer:
         if not ledger.scripts:
             return
         keeper = site.keeper(ledger)
-        done = site.writers(ledger).have_reached(Status.DONE)
-        self._listing = keeper.look(Scripts.DONE if done else Scripts.KILLED)
-        self._in_use = keeper.in_use
+        self._listing = keeper.look(site.writers(ledger).ending() or Scripts.KILLED)
+        # A killed process may not have let go of its checkpoint yet.
+        self._in_use = {
+            path for path in keeper.in_use if names.is_log(path) or not names.is_state(path)
+        }
         torn = {
             path
             for path, stamp in self._listing.files.items()

@@ -96,10 +96,29 @@ def is_over(save: Save, since: Since) -> bool:
         if save.checkpoint:  # which may be written in the background, while steps go on
             return quiet and bool(since.stepped or since.followed)
         return bool(since.stepped) or (since.stepped is None and since.quiet_s >= PATIENCE_S)
-    if not _is_first(save, counted=since.stepped is not None):
+    if not _is_first(save):
         return True
-    waited = quiet if since.stepped is None else since.quiet_s >= PATIENCE_S
+    waited = since.quiet_s >= PATIENCE_S if save.checkpoint and since.stepped is False else quiet
     return bool(since.stepped) or since.followed or waited
+
+
+def is_presumed(save: Save, since: Since) -> bool:
+    """Of a save that is over: whether nothing says that, but that no further file has come."""
+    if save.checkpoint:
+        return not is_over(save, Since(followed=since.followed))
+    return not (save.before or since.stepped) and any(
+        is_state(path) and is_piece(path) for path in save.files
+    )
+
+
+def continues(kept: Collection[Entry], files: Stamps) -> bool:
+    """Whether new files belong to a save that was presumed to be over."""
+    if not kept or not {*map(shape_of, files)}.isdisjoint(shape_of(entry.path) for entry in kept):
+        return False
+    after_ns = min(stamp.modified_ns for stamp in files.values()) - max(
+        entry.modified_ns for entry in kept
+    )
+    return after_ns <= 1e9 * PATIENCE_S
 
 
 def doubt(save: Save) -> str:
@@ -158,12 +177,12 @@ def is_by_rank(paths: Iterable[str], ranks: set[int]) -> bool:
     return ranks in found.values()
 
 
-def _is_first(save: Save, *, counted: bool) -> bool:
+def _is_first(save: Save) -> bool:
     """Whether more files may follow, and no earlier save says which."""
     if save.checkpoint:
         return not save.before or len(save.files) < len(save.before)
     return not save.before and any(
-        is_state(path) and is_piece(path) and (counted or holds_state(path.rpartition("/")[0]))
+        is_state(path) and is_piece(path) and holds_state(path.rpartition("/")[0])
         for path in save.files
     )
 

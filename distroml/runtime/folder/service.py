@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
@@ -11,7 +12,7 @@ from typing import Any, Protocol
 
 from distroml.commands import CommitFolder, Outcome
 from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError, NotFound, Unavailable
+from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
 from distroml.model import Job, KeptFolder
 from distroml.runtime.control.messages import (
     FilesDone,
@@ -25,6 +26,8 @@ from distroml.runtime.folder.layout import RunDirectory, remove
 CATCH_UP_S = 30.0
 """How long a request waits for this node's copy of the log."""
 FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.05
+AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
+"""For files whose nodes do not answer, as when a whole cluster starts again."""
 SWEEP_S = 2.0
 
 _log = logging.getLogger(__name__)
@@ -89,10 +92,10 @@ class FolderService:
         folder = job.folder or KeptFolder()
         match request:
             case NeedCode() if job.spec.code:
-                await self._blobs.bring(job.spec.code, job)
+                await self._bring(job.spec.code, job)
             case NeedFolder():
                 for name in folder.trees:  # in turn, since they share most of their blobs
-                    await self._blobs.bring(name, job)
+                    await self._bring(name, job)
             case KeepFolder(commit=commit) if commit.since >= folder.since:
                 for name in {commit.base, commit.part.tree} - {"", *folder.trees}:
                     await self._blobs.spread(name, job)
@@ -100,6 +103,14 @@ class FolderService:
                 outcome = await self._propose(commit)
                 return (await self._job(job_id, outcome.index)).folder or folder
         return folder
+
+    async def _bring(self, name: str, job: Job) -> None:
+        for _ in range(AWAY_ATTEMPTS):
+            with contextlib.suppress(FilesAway):
+                await self._blobs.bring(name, job)
+                return
+            await asyncio.sleep(AWAY_PAUSE_S)
+        await self._blobs.bring(name, job)
 
     async def _job(self, job_id: str, index: int) -> Job:
         """The job, once this node has applied the log up to ``index``."""

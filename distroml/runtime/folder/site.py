@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import msgspec
@@ -46,6 +47,13 @@ class Site:
 
     def store(self, ledger: Ledger) -> None:
         store(self.run, msgspec.msgpack.encode(ledger))
+
+    def mark_only_copy(self, is_so: bool) -> None:
+        with contextlib.suppress(OSError):
+            if is_so:
+                self.run.only_copy.touch()
+            else:
+                self.run.only_copy.unlink()
 
     def say_uncommitted(self, error: Exception) -> None:
         self.notices.say(

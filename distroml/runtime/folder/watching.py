@@ -14,13 +14,13 @@ from collections.abc import Callable
 import msgspec
 
 from distroml.errors import DistroMLError
-from distroml.runtime.folder.keeper import Keeper, Scripts
+from distroml.runtime.folder.keeper import Keeper
 from distroml.runtime.folder.layout import locked
 from distroml.runtime.folder.ledger import Ledger, load, store
 from distroml.runtime.folder.publishing import Offer
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.witness import Witness
-from distroml.runtime.folder.writers import OwnWriter
+from distroml.runtime.folder.writers import OwnWriter, Scripts
 from distroml.trees import path_problem
 
 COUNT_S = 0.05
@@ -74,7 +74,7 @@ class Watch:
 
     def _count(self) -> None:
         self._rest(COUNT_S)
-        self.writer.count_steps()
+        self.writer.note_step()
         if self._site.run.wanted.exists():
             self._news.set()
 
@@ -117,6 +117,7 @@ class Watch:
         keeper.look(Scripts.RUNNING)
         if (data := msgspec.msgpack.encode(ledger)) == self._stored:
             return
+        site.mark_only_copy(bool(ledger.unkept))
         store(site.run, data)
         self._stored = data
         offer = publisher.offer(ledger)

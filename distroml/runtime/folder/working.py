@@ -13,13 +13,12 @@ from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.meetings import LARGEST_VALUE, BarrierTimeout
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.folder.code import shipped
-from distroml.runtime.folder.keeper import Scripts
 from distroml.runtime.folder.layout import Check, locked
 from distroml.runtime.folder.ledger import load
 from distroml.runtime.folder.restoring import Restorer
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.watching import RETRY_S, Watch
-from distroml.runtime.folder.writers import OwnWriter, Status, Writers
+from distroml.runtime.folder.writers import OwnWriter, Scripts, Status, Writers
 
 CHECK_S = 0.1
 FINISH_ATTEMPTS = 10
@@ -73,49 +72,51 @@ class Folder:
             self._meet(check, ready=0)
         self.saved = load(site.run).saved
 
-    def watch(self, join: Join, pid: int, steps: Callable[[], int] = lambda: 0) -> None:
+    def watch(self, join: Join, pid: int, stepped_s: Callable[[], float | None]) -> None:
         """Keep what is written from now on, in the background.
 
         Args:
             pid: of this worker's script.
-            steps: grows with each step that it makes, without delay.
+            stepped_s: when (monotonic) it made its last step, never later than that; None: it is not known to have made one.
         """
         if self._watch is not None:
             self._watch.stop()
-        writer = OwnWriter(self._site.run.writers, join, pid, steps)
+        writer = OwnWriter(self._site.run.writers, join, pid, stepped_s)
         self._watch = Watch(self._site, join.generation, writer)
 
     def pause(self) -> None:
         """The script has died or is about to be killed: a file that is closed from now on may be half written."""
         self._end_watch(Status.INTERRUPTED)
 
-    def finish(self, check: Check, *, whole: bool = True) -> None:
+    def finish(self, check: Check, *, whole: bool = True, stopped: bool = False) -> None:
         """The script has ended for good. For the last one of the node this returns when its files are committed.
 
         Where they cannot be, the job's log says so and the directory stays.
 
         Args:
-            whole: it ended by itself and well, so that no file of its is half written.
+            whole: it ended by itself, not by a signal.
+            stopped: it was asked to.
         """
-        self._end_watch(Status.DONE if whole else Status.STOPPED)
+        by_itself = Status.STOPPED if stopped else Status.DONE
+        self._end_watch(by_itself if whole else Status.TERMINATED)
         site, join = self._site, self._join
         if join is None:
             return
         writers = Writers(site.run.writers, join.generation, join.local_world_size)
-        if not writers.have_reached(Status.STOPPED):
+        if not writers.have_reached(Status.TERMINATED):
             return
-        scripts = Scripts.DONE if writers.have_reached(Status.DONE) else Scripts.ENDED
+        scripts = writers.ending() or Scripts.FAILED
         for _ in range(FINISH_ATTEMPTS):
             try:
                 if self._commit(join, scripts, check):
+                    site.mark_only_copy(False)
                     return
                 break
             except (DistroMLError, OSError) as error:
                 site.say_uncommitted(error)
             time.sleep(RETRY_S)
             check()
-        with contextlib.suppress(OSError):
-            site.run.only_copy.touch()
+        site.mark_only_copy(True)
         say(
             f"distroml: not all files could be kept. They stay in {self.path} on node '{site.plan.node}' until the job is removed."
         )
@@ -131,7 +132,7 @@ class Folder:
 
         if self._join is not None:
             with contextlib.suppress(DistroMLError, OSError):
-                self._commit(self._join, Scripts.ENDED, check)
+                self._commit(self._join, Scripts.FAILED, check)
 
     def _end_watch(self, status: Status) -> None:
         if self._watch is not None:

@@ -12,15 +12,15 @@ import struct
 import threading
 import time
 from collections.abc import Callable
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from distroml.runtime.control.messages import Join
 
 _RECORD: Final = struct.Struct("<4q")
-_FILE_CLOCK: Final = 5
-"""CLOCK_REALTIME_COARSE, which is never ahead of the time that a file gets."""
+FILE_CLOCK_LAG_NS = 20_000_000
+"""The times of files come from a clock that is behind by a tick of the kernel."""
 _PF_EXITING: Final = 0x4
 """Set by the kernel before it closes the files of a process."""
 _WRAPPERS: Final = frozenset({b"sh", b"bash", b"dash", b"zsh", b"uv", b"make", b"timeout"})
@@ -31,9 +31,23 @@ class Status(IntEnum):
 
     RUNNING = 0
     INTERRUPTED = 1
-    STOPPED = 2
-    """It was asked to end and has, perhaps in the middle of a file."""
-    DONE = 3
+    TERMINATED = 2
+    """It was asked to end, and a signal ended it."""
+    STOPPED = 3
+    """It was asked to end, and did so by itself."""
+    DONE = 4
+
+
+class Scripts(Enum):
+    """What has become of all scripts of a node."""
+
+    RUNNING = auto()
+    KILLED = auto()
+    """And are to start again, soon."""
+    FAILED = auto()
+    STOPPED = auto()
+    """On request, and some had the time to save."""
+    DONE = auto()
 
 
 class Record(NamedTuple):
@@ -49,24 +63,27 @@ class Record(NamedTuple):
 class OwnWriter:
     """This worker's script; for any thread."""
 
-    def __init__(self, directory: Path, join: Join, pid: int, steps: Callable[[], int]) -> None:
+    def __init__(
+        self, directory: Path, join: Join, pid: int, stepped_s: Callable[[], float | None]
+    ) -> None:
         self._path = directory / f"{join.generation}.{join.rank}"
-        self._record, self._steps = Record(join.rank, pid), steps
+        self._record, self._stepped_s = Record(join.rank, pid), stepped_s
         self._lock = threading.Lock()
-        self._counted = self._count()
-        self.become(Status.RUNNING)
+        self._noted_s: float | None = None
+        self._update()
 
     def become(self, status: Status) -> None:
-        self._update(status=max(status, self._record.status))
+        if status > self._record.status:
+            self._update(status=status)
+            self.note_step()
 
-    def count_steps(self) -> None:
-        """Note whether it has made a step since the last call."""
-        (before_ns, before), self._counted = self._counted, self._count()
-        if self._counted[1] > before:
-            self._update(stepped_ns=before_ns)
-
-    def _count(self) -> tuple[int, int]:
-        return time.clock_gettime_ns(_FILE_CLOCK), self._steps()
+    def note_step(self) -> None:
+        """Record when it made its last step."""
+        at_s = self._stepped_s()
+        if at_s and at_s != self._noted_s:
+            self._noted_s = at_s
+            booted_ns = time.clock_gettime_ns(time.CLOCK_REALTIME) - time.monotonic_ns()
+            self._update(stepped_ns=booted_ns + int(at_s * 1e9) - FILE_CLOCK_LAG_NS)
 
     def _update(self, **changes: int) -> None:
         # Without a record no file is taken for closed, which is safe.
@@ -99,6 +116,13 @@ class Writers:
 
     def have_reached(self, status: Status) -> bool:
         return self._all(lambda one: one.status >= status)
+
+    def ending(self) -> Scripts | None:
+        """How they ended, if that was in good order."""
+        if self.have_reached(Status.DONE):
+            return Scripts.DONE
+        had_time = any(one.status == Status.STOPPED for one in self.records())
+        return Scripts.STOPPED if had_time and self.have_reached(Status.TERMINATED) else None
 
     def stepped_ns(self) -> int:
         """All that still train have made a step after this time; 0: none was counted."""

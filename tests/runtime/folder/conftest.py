@@ -1,0 +1,29 @@
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from distroml.runtime.control import console
+from distroml.runtime.folder import watching
+from tests.runtime.folder.world import World
+
+
+@pytest.fixture
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    for pause in ("COMMIT_EVERY_S", "IDLE_LOOK_S", "RETRY_S"):
+        monkeypatch.setattr(watching, pause, 0.05)
+    with contextlib.closing(World(tmp_path)) as made:
+        yield made
+
+
+@pytest.fixture
+def said(tmp_path: Path) -> Iterator[Callable[[], str]]:
+    """The job's log so far."""
+    path = tmp_path / "said"
+    with path.open("ab") as file:
+        console.attach(file.fileno())
+        yield path.read_text
+        console.attach(console.STDOUT)

@@ -1,0 +1,265 @@
+"""What scripts find after a restart, by how they write."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import time
+from collections.abc import Callable
+
+import pytest
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.folder import keeper, versions, witness, working
+from tests.runtime.folder.world import World, until
+
+Said = Callable[[], str]
+
+
+def trainer(step: int) -> dict[str, str]:
+    names = ("model.safetensors", "optimizer.pt", "trainer_state.json")
+    return {f"out/checkpoint-{step}/{name}": str(step) for name in names}
+
+
+@pytest.mark.parametrize("kernel", ["linux", "no leases", "no watches"])
+def test_a_file_that_is_half_rewritten_goes_back(
+    world: World, said: Said, kernel: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(
+        descriptor: int, command: int, *more: int, real: Callable[..., int] = fcntl.fcntl
+    ) -> int:
+        if command == fcntl.F_SETLEASE:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return real(descriptor, command, *more)
+
+    if kernel == "no leases":
+        monkeypatch.setattr(fcntl, "fcntl", refuse)
+    if kernel == "no watches":
+        monkeypatch.setattr(witness, "MAX_WATCHES", 0)
+    (rank,) = world.start("a")
+    assert not rank.folder.saved
+    world.save(rank, {"out/ckpt.pt": "whole"})
+    written_ns = (rank.folder.path / "out/ckpt.pt").stat().st_mtime_ns
+    rank.do("begin('out/ckpt.pt', 'half of the next')")
+    until(lambda: rank.ledger.opened, "a look at the open file")
+    (rank,) = world.restart("a")
+    assert rank.files == {"out/ckpt.pt": "whole"}
+    assert (rank.folder.path / "out/ckpt.pt").stat().st_mtime_ns == written_ns
+    assert rank.folder.saved
+    assert "back at the last whole version: out/ckpt.pt" in said()
+
+
+def test_a_file_that_a_death_has_closed_is_not_taken_although_no_worker_says_so(
+    world: World,
+) -> None:
+    first, second = world.start("aa")
+    world.save(second, {"ckpt.pt": "whole"})
+    second.do("begin('ckpt.pt', 'half of the next')")
+    second.kill()
+    world.save(first, {"train.log": "looked at since\n"})
+    assert world.restart("aa")[0].files["ckpt.pt"] == "whole"
+
+
+def test_a_save_that_nobody_saw_counts_where_its_format_shows_that_it_is_whole(
+    world: World,
+) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, {"state.json": '{"step": 1}', "other.json": '{"step": 1}'})
+    rank.folder.pause()
+    rank.write({"state.json": '{"step": 2}', "other.json": '{"step": 2', "killed-once": ""})
+    assert world.restart("a")[0].files == {
+        "state.json": '{"step": 2}',
+        "other.json": '{"step": 1}',
+        "killed-once": "",
+    }
+
+
+def test_a_rename_just_before_the_kill_counts_and_the_next_temporary_file_goes(
+    world: World,
+) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, {"ckpt.pt": "1"})
+    rank.do(
+        "write('ckpt.pt.tmp', '2'); os.replace('ckpt.pt.tmp', 'ckpt.pt'); write('ckpt.pt.tmp', '3')"
+    )
+    assert world.restart("a")[0].files == {"ckpt.pt": "2"}
+
+
+@pytest.mark.parametrize("written", [0, 1, 2])
+@pytest.mark.parametrize("before", [{}, trainer(10)], ids=["first", "second"])
+def test_a_checkpoint_directory_that_lacks_files_goes_and_the_open_log_stays(
+    world: World, written: int, before: dict[str, str]
+) -> None:
+    (rank,) = world.start("a")
+    events = "out/runs/events.out.tfevents.1.host"
+    rank.do(f"begin({events!r}, 'one')")
+    world.save(rank, before)
+    rank.do("os.mkdir('out/checkpoint-20')", "print(' two', file=left_open[0], flush=True)")
+    rank.write(dict(list(trainer(20).items())[:written]))
+    until(lambda: not written or rank.ledger.unfinished, "a look at the directory")
+    (rank,) = world.restart("a")
+    assert rank.files == before | {events: "one two\n"}
+    assert not (rank.folder.path / "out/checkpoint-20").exists()
+    assert rank.folder.saved == bool(before)
+
+
+def test_an_old_checkpoint_is_given_up_only_for_a_whole_new_one(world: World) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, trainer(10))
+    rank.do("begin('out/checkpoint-20/model.safetensors', '2'); shutil.rmtree('out/checkpoint-10')")
+    (rank,) = world.restart("a")
+    assert rank.files == trainer(10)
+    world.save(rank, trainer(20))
+    rank.do("shutil.rmtree('out/checkpoint-10')")
+    assert world.restart("a")[0].files == trainer(20)
+
+
+def test_files_that_are_saved_together_go_back_together(world: World) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, {"model.pt": "1", "optimizer.pt": "1"})
+    rank.write({"model.pt": "2"})
+    until(lambda: "model.pt" in rank.ledger.closed, "a look at the model")
+    assert world.restart("a")[0].files == {"model.pt": "1", "optimizer.pt": "1"}
+
+
+def test_a_first_save_that_turns_out_to_go_on_is_taken_back(world: World) -> None:
+    (rank,) = world.start("a")
+    rank.write({"model.pt": "1"})
+    world.until_committed({"model.pt": "1"})
+    rank.do("begin('optimizer.pt', '1')")
+    assert world.restart("a")[0].files == {}
+
+
+def test_a_script_that_is_never_quiet_makes_progress(world: World) -> None:
+    (rank,) = world.start("a")
+    rank.do(
+        "forever(lambda n: (begin('ckpt.pt', f'{n} '), time.sleep(0.02), left_open[0].write(str(n)), left_open.pop().close()), 0.003)"
+    )
+    until(lambda: int(world.committed.get("ckpt.pt", "0").split()[0]) >= 20, "a later save")
+    begun, ended = world.restart("a")[0].files["ckpt.pt"].split()
+    assert int(begun) == int(ended) >= 20
+
+
+def test_versions_that_were_replaced_take_no_room(world: World) -> None:
+    (rank,) = world.start("a")
+    for step in range(5):
+        world.save(rank, {"ckpt.pt": str(step)})
+    until(lambda: len(list(rank.run.versions.iterdir())) <= 2, "old versions to go")
+
+
+def test_what_is_appended_to_stays_and_is_nothing_to_resume_from(world: World) -> None:
+    (rank,) = world.start("a")
+    rank.do(r"begin('trace', '1\n', 'a')")
+    world.save(rank, {"steps.txt": "1\n", "config.json": "{}"})
+    world.until_committed({"trace": "1\n"})
+    rank.do(r"write('steps.txt', '2\n', 'a'); begin('trace', '2\n', 'a')")
+    for rank in world.restart("ab"):
+        assert rank.files == {"trace": "1\n2\n", "steps.txt": "1\n2\n", "config.json": "{}"}
+        assert not rank.folder.saved
+
+
+@pytest.mark.parametrize("keep", [("out/", "!*.raw"), ("!data/", "!*.raw")])
+def test_what_keep_leaves_out_is_neither_copied_nor_touched(
+    world: World, keep: tuple[str, ...]
+) -> None:
+    (rank,) = world.start("a", keep=keep)
+    files = dict.fromkeys(("out/é b.pt", "out/x.raw", "data/x.bin", "out/__pycache__/x.pyc"), "1")
+    rank.write(files)
+    rank.finish()
+    assert world.committed == {"out/é b.pt": "1"}
+    assert world.restart("a")[0].files == files
+
+
+def test_a_bad_pattern_is_named(world: World) -> None:
+    with pytest.raises(InvalidSpec, match=r"keep: .*gitignore"):
+        world.start("a", keep=("out\\",))
+
+
+def test_odd_files_do_not_keep_others_from_being_kept(world: World, said: Said) -> None:
+    (rank,) = world.start("a")
+    rank.do(
+        r"os.mkfifo('pipe'); write('\udcff', ''); os.symlink('../nowhere', 'data'); write('run', '1'); os.chmod('run', 0o755)"
+    )
+    rank.finish()
+    assert world.committed == {"data": "../nowhere", "run": "1"}
+    assert "not UTF-8" in said()
+    root = world.restart("b")[0].folder.path
+    assert (root / "data").is_symlink()
+    assert os.access(root / "run", os.X_OK)
+
+
+@pytest.mark.parametrize(
+    ("limit", "told"),
+    [
+        ((versions, "RESERVE_BYTES", 2**62), "no room"),
+        ((keeper, "MAX_FILES", 0), "more than 0 files"),
+    ],
+)
+def test_what_there_is_no_room_for_is_told_and_stays_where_it_is(
+    world: World,
+    said: Said,
+    monkeypatch: pytest.MonkeyPatch,
+    limit: tuple[object, str, int],
+    told: str,
+) -> None:
+    monkeypatch.setattr(*limit)
+    (rank,) = world.start("a")
+    rank.write({"ckpt.pt": "1"})
+    until(lambda: told in said(), "the notice")
+    (rank,) = world.restart("a")
+    assert (rank.files, rank.folder.saved) == ({"ckpt.pt": "1"}, True)
+    rank.finish()
+    assert f"They stay in {rank.folder.path}" in said()
+    assert rank.run.only_copy.exists()
+
+
+def test_a_store_that_is_away_is_told_and_tried_again(
+    world: World, said: Said, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.copies["a"].cut_off = True
+    (rank,) = world.start("a")
+    rank.write({"ckpt.pt": "1"})
+    until(lambda: "the store does not answer" in said(), "the notice")
+    world.copies["a"].cut_off = False
+    world.until_committed({"ckpt.pt": "1"})
+    world.copies["a"].cut_off = True
+    monkeypatch.setattr(working, "RETRY_S", 0)
+    rank.write({"ckpt.pt": "2"})
+    rank.finish()
+    assert rank.run.only_copy.exists()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_keeping_goes_on_until_the_last_script_of_a_node_is_done(world: World, order: int) -> None:
+    first, last = world.start("aa")[::order]
+    first.finish()
+    world.save(last, {"ckpt.pt": "1"})
+    last.do("os.remove('ckpt.pt')")
+    last.write(trainer(10))
+    last.finish()
+    assert world.committed == trainer(10)
+
+
+@pytest.mark.parametrize("by_itself", [True, False])
+def test_a_save_on_the_way_out_counts_unless_a_signal_ended_it(
+    world: World, by_itself: bool
+) -> None:
+    saver, other = world.start("aa")
+    saver.stepped_s = time.monotonic()
+    other.finish(whole=False, stopped=True)
+    saver.write(trainer(10))
+    saver.finish(whole=by_itself, stopped=True)
+    assert world.committed == (trainer(10) if by_itself else {})
+
+
+def test_a_script_that_fails_leaves_its_files(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(working, "FAILED_S", 60)
+    for rank in world.start("aa"):
+        report = {f"report-{rank.join.rank}.json": '{"loss": "nan"}'}
+        rank.write(report)
+        rank.kill()
+        rank.folder.leave_failed()
+        assert report.items() <= world.committed.items()
