@@ -58,6 +58,7 @@ FIELDS: Final[dict[str, int]] = {
     "Hyperparameters.drop_last": 2,
     "InitFrom.file": 2,
     "Job.folder": 4,
+    "Resources.nodes": 4,
     "JobSpec.script": 4,
     "JobSpec.on_restart": 4,
     "JobSpec.standby": 4,

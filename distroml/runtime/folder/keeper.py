@@ -10,7 +10,9 @@ from collections.abc import Collection
 from itertools import islice
 
 from distroml import trees
+from distroml.model import KeptFolder
 from distroml.runtime.folder import names, saves
+from distroml.runtime.folder.deletions import Deletions, still_needed
 from distroml.runtime.folder.formats import is_complete, is_lines
 from distroml.runtime.folder.holding import Held
 from distroml.runtime.folder.ledger import Ledger
@@ -58,7 +60,7 @@ class Keeper:
         self._pending = Pending()
         self._due_s: dict[str, float] = {}
         """When a log is copied next, or a group for which there was no room."""
-        self._gone_s: dict[str, float] = {}
+        self._deletions = Deletions()
         self._open_since_s: dict[str, float] = {}
         self._shorter_since_s: dict[str, float] = {}
         self._scripts, self._stepped_ns, self._now_s = Scripts.RUNNING, 0, 0.0
@@ -73,8 +75,12 @@ class Keeper:
         groups = self._pending.groups.values()
         return any(self._now_s - one.changed_s <= saves.QUIET_S for one in groups)
 
-    def look(self, scripts: Scripts) -> Listing:
-        """Keep what is whole; returns what is on disk."""
+    def look(self, scripts: Scripts, committed: KeptFolder | None = None) -> Listing:
+        """Keep what is whole; returns what is on disk.
+
+        Args:
+            committed: as last heard; None: not known.
+        """
         ledger = self._ledger
         # Before the scan: what happens during it says nothing of the files that it has missed.
         self._scripts, self._stepped_ns, self._now_s = (
@@ -99,7 +105,14 @@ class Keeper:
             self._try(group, groups[group])
         for path, stamp in logs.items():
             self._try(path, {path: stamp})
-        self._forget_deleted(listing.files)
+        gone = ledger.entries.keys() - listing.files.keys()
+        if scripts is not Scripts.DONE:
+            saving = any(group.endswith("/") for group in self._pending.groups)
+            gone = self._deletions.final(ledger.entries, gone, self._now_s, saving=saving)
+            gone -= still_needed(gone, ledger, committed)
+        for path in gone:
+            del ledger.entries[path]
+            ledger.settled.pop(path, None)
         self._tidy(listing)
         return listing
 
@@ -343,28 +356,6 @@ class Keeper:
             until_s = ledger.series_began_s.setdefault(checkpoint.series, self._now_s) + ANNOUNCED_S
             if saves.is_by_rank(files, {one.rank for one in self._writers.records()}):
                 ledger.sharded[checkpoint.path] = until_s
-
-    # --- what is gone ---
-
-    def _forget_deleted(self, files: Stamps) -> None:
-        entries = self._ledger.entries
-        self._gone_s = {
-            path: self._gone_s.get(path, self._now_s) for path in entries.keys() - files.keys()
-        }
-        gone = set(self._gone_s)
-        if gone and self._scripts is not Scripts.DONE:
-            present = [entry for path, entry in entries.items() if path in files]
-            gone = saves.replaced((entries[path] for path in gone), present)
-            if not any(group.endswith("/") for group in self._pending.groups):
-                gone |= {
-                    path
-                    for path, at_s in self._gone_s.items()
-                    if self._now_s - at_s >= saves.QUIET_S
-                }
-            gone -= saves.still_needed(gone, self._ledger.needed)
-        for path in gone:
-            del entries[path]
-            self._ledger.settled.pop(path, None)
 
     def _tidy(self, listing: Listing) -> None:
         """Drop what is known of versions that are kept or gone, and note which checkpoint directories are under way."""

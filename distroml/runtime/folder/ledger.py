@@ -50,8 +50,6 @@ class Ledger(Struct, kw_only=True):
     """Files that turned out to be logs."""
     presumed: set[str] = set()
     """Groups that count as whole although no earlier save says what belongs in them."""
-    needed: list[str] = []
-    """Of each series, the newest checkpoint directory that each other node has committed."""
     unfinished: tuple[str, ...] = ()
     sharded: dict[str, float] = {}
     """As in ``FolderPart``, each with the monotonic seconds until which that holds."""

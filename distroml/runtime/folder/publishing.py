@@ -69,11 +69,6 @@ class Publisher:
         )
         return Offer(ledger.since, ledger.node_count, ledger.base, dict(ledger.entries), part)
 
-    def needed(self, since: int) -> list[str]:
-        """The newest checkpoint directories that other nodes are known to have committed."""
-        parts = self.committed.parts if self.committed.since == since else ()
-        return [path for part in parts if part.node != self._plan.node for path in part.newest]
-
     def publish(self, offer: Offer, generation: int, check: Check) -> None:
         """Return when it is committed, or the run has gone on without it.
 

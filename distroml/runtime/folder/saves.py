@@ -18,7 +18,6 @@ from distroml.runtime.folder.names import (
     is_piece,
     is_state,
     is_temporary,
-    numbered,
     numbers_in,
     shape_of,
 )
@@ -35,8 +34,6 @@ HABIT = 3
 TOGETHER_S = 2.0
 SLOW_BYTES_PER_S = 50e6
 """Files belong to one save where no more lies between them than ``TOGETHER_S`` and the time to write the second."""
-MAX_AHEAD = 16
-"""Deleted checkpoint directories that a node holds on to for one that lags behind."""
 SHRUNK = 0.9
 STEADY_BYTES = 1024
 """Files from this size on are expected to stay about as large from save to save."""
@@ -138,34 +135,6 @@ def doubt(save: Save) -> str:
     present = _shapes(save.files)
     lacking = _shapes(entry.path for entry in ordered) - present
     return next((shape for shape in lacking if not (save.inherited and shape in present)), "")
-
-
-def replaced(gone: Iterable[Entry], present: Collection[Entry]) -> set[str]:
-    """Of files that a script has deleted, those that no restart will miss: it may delete a save before it writes the next."""
-    newest: dict[str, int] = {}
-    for entry in present:
-        shape = shape_of(entry.path)
-        newest[shape] = max(newest.get(shape, 0), entry.modified_ns)
-    moved = {(entry.blob, entry.modified_ns) for entry in present}
-    return {
-        entry.path
-        for entry in gone
-        if not is_state(entry.path)
-        or newest.get(shape_of(entry.path), 0) > entry.modified_ns
-        or (entry.blob, entry.modified_ns) in moved
-    }
-
-
-def still_needed(gone: Collection[str], newest_elsewhere: Iterable[str]) -> set[str]:
-    """Of deleted files, those of the newest checkpoint directories of which a slower node has committed its part."""
-    deleted = {checkpoint_of(path) for path in gone}
-    needed: set[Numbered] = set()
-    for theirs in filter(None, map(numbered, newest_elsewhere)):
-        later = sorted(
-            one for one in deleted if one and one.series == theirs.series and one >= theirs
-        )
-        needed.update(later[:1], later[-MAX_AHEAD:])
-    return {path for path in gone if checkpoint_of(path) in needed}
 
 
 def is_by_rank(paths: Iterable[str], ranks: set[int]) -> bool:

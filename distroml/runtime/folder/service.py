@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from distroml.commands import CommitFolder, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
+from distroml.host.marked import kill_marked
 from distroml.model import Job, KeptFolder
 from distroml.runtime.control.messages import (
     FilesDone,
@@ -28,7 +29,7 @@ CATCH_UP_S = 30.0
 FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.05
 AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
 """For files whose nodes do not answer, as when a whole cluster starts again."""
-SWEEP_S = 2.0
+SWEEP_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ class FolderService:
         self._tasks: set[asyncio.Task[None]] = set()
         self._sweeping: asyncio.Task[None] | None = None
         self._sweep_at_s = 0.0
+        self._vacated: set[str] = set()
 
     async def stop(self) -> None:
         for task in self._tasks:
@@ -134,9 +136,17 @@ class FolderService:
         jobs = {job.run_id: job for job in self._state().jobs.values()} if found else {}
         for path in found:
             job = jobs.get(path.name)
+            if job is not None and not job.terminal:
+                continue
             try:
-                if job is None or (job.terminal and not RunDirectory(path).only_copy.exists()):
+                if (
+                    path.name not in self._vacated
+                ):  # by processes that had left their worker's group
+                    await asyncio.to_thread(kill_marked, path)
+                    self._vacated.add(path.name)
+                if job is None or not RunDirectory(path).only_copy.exists():
                     await asyncio.to_thread(remove, path)
+                    self._vacated.remove(path.name)
             except OSError as error:
                 _log.debug("%s cannot be removed yet: %s", path, error)
 

@@ -113,8 +113,7 @@ class Watch:
         for path, entry in ledger.entries.items() if damaged else ():
             if entry.blob in damaged and path in ledger.settled:
                 ledger.unkept[path] = ledger.closed[path] = ledger.settled.pop(path)
-        ledger.needed = publisher.needed(ledger.since) or ledger.needed
-        keeper.look(Scripts.RUNNING)
+        keeper.look(Scripts.RUNNING, publisher.committed)
         if (data := msgspec.msgpack.encode(ledger)) == self._stored:
             return
         site.mark_only_copy(bool(ledger.unkept))

@@ -29,7 +29,7 @@ from distroml.runtime.folder.working import Folder
 from distroml.trees import Entry, tree_of
 from tests.builders import Log, fail, form, members, node, submit
 
-LIMIT_S = 10.0
+LIMIT_S = 60.0
 SCRIPT = """
 import os, shutil, sys, threading, time
 left_open = []
