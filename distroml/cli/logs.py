@@ -16,7 +16,7 @@ from distroml.cli.watch import NOW, exit_code
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import shown_status
 from distroml.errors import Unavailable
-from distroml.model import TERMINAL, WAITING
+from distroml.model import TERMINAL, WAITING, JobStatus
 
 DEFAULT_TAIL = 200
 
@@ -90,18 +90,14 @@ async def follow_logs(
 
 async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int:
     """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
-    job_id, status, told = job["job_id"], job["status"], job["reason"]
+    job_id, status, told = job["job_id"], job["status"], ""
     try:
         async with aclosing(client.stream(job_id, types=("log", "state", "resource"))) as events:
             async for event in events:
                 _show(event, None, as_json)
-                is_state = event["type"] == "state"
-                status = event["status"] if is_state else status
-                is_news = (is_state and status not in TERMINAL) or (
-                    event["type"] == "resource" and status in WAITING
-                )
-                if is_news and not as_json and event.get("reason") not in (None, "", told):
-                    told = event["reason"]
+                status = event["status"] if event["type"] == "state" else status
+                if not as_json and (reason := _news(event, status)) and reason != told:
+                    told = reason
                     note(f"{status}: {told}")
     except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
         note(
@@ -112,6 +108,13 @@ async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int
     if not as_json:
         note(f"{shown_status(job)}: {job['reason']}")
     return exit_code(job)
+
+
+def _news(event: Json, status: str) -> str | None:
+    """Why a job has changed or what it waits for. That it was submitted, and its end, have lines of their own."""
+    has_changed = event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL)
+    waits = event["type"] == "resource" and status in WAITING
+    return event.get("reason") if has_changed or waits else None
 
 
 def _identity(line: Json) -> tuple[object, ...]:

@@ -1,7 +1,8 @@
 """The client of the HTTP API, for people's own programs and for the command line.
 
-What a call means belongs here, and how it finds a node that answers (``transport``, ``failover``). What is printed
-belongs to ``cli``.
+What a call means belongs here, and how it finds a node that answers (``transport``, ``failover``). So does what has to be
+done on the user's machine: packing (``code``), checking (``submission``) and the Python API (``python``). What the command line
+prints belongs to ``cli``.
 """
 
 from distroml.client.asynchronous import SAVE_TIMEOUT_S, AsyncClient, Json

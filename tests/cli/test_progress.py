@@ -169,3 +169,10 @@ def test_a_small_loss_is_not_shown_as_none(value: float, shown: str) -> None:
 )
 def test_a_slow_model_has_a_rate(value: float, shown: str) -> None:
     assert rate(value) == shown
+
+
+def test_a_script_shows_how_ready_its_standby_is_and_what_that_costs() -> None:
+    waiting = [{"ready": ready, "memory_bytes": 100 << 20} for ready in (True, False)]
+    workers = [{"standby": one} for one in (*waiting, None)]
+    script = job("job-1") | {"spec": {"script": "t.py", "standby": True}, "workers": workers}
+    assert JobProgress(script).facts()["standby"] == "1 of 3 ready, 200.0 MiB"

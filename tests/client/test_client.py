@@ -233,6 +233,15 @@ async def test_a_stream_that_closes_without_its_end_is_resumed_at_the_only_node(
     assert [asked[2] for asked in a.asked] == [{"cursor": c} for c in ("now", "c1", "c2")]
 
 
+async def test_a_stream_goes_on_however_long_it_was_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("distroml.client.transport._now", lambda: 0.0)
+    async with fake_nodes(events(metric(1)), events(END)) as (a, b), client_of(a, b) as client:
+        stream = client.stream("job-1")
+        await anext(stream)
+        monkeypatch.setattr("distroml.client.transport._now", lambda: 3600.0)
+        assert [event async for event in stream] == [END]
+
+
 async def test_a_stream_passes_over_nodes_that_cannot_serve() -> None:
     busy = problem("unavailable", 503, "behind")
     async with fake_nodes(busy, events(END)) as (a, b), client_of(REFUSED, a, b) as client:

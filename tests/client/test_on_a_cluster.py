@@ -151,6 +151,15 @@ def test_the_last_exception_comes_back_with_its_traceback() -> None:
     assert "in diverges_on_rank_1" in str(raised.value.__cause__)
 
 
+def test_an_exception_does_not_carry_a_secret_out(cluster: LocalCluster) -> None:
+    for node in cluster.nodes.values():
+        (write(node.data_dir / "secrets", texts={"TOKEN": "open-sesame"}) / "TOKEN").chmod(0o600)
+    job = distroml.submit(lambda: int(os.environ["TOKEN"]), secrets=["TOKEN"], max_restarts=0)
+    with pytest.raises(distroml.JobFailed, match="invalid literal") as raised:
+        job.result(WAIT_S)
+    assert "open-sesame" not in str(raised.value)
+
+
 def test_a_result_that_cannot_come_back_says_what_to_do() -> None:
     with pytest.raises(distroml.JobFailed, match="Return plain values"):
         distroml.submit(lambda: threading.Lock()).result(WAIT_S)
