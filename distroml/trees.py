@@ -31,7 +31,7 @@ _NO_PARTS = frozenset({"", ".", ".."})
 _SHOWN_CHARACTERS = 200
 
 
-class Entry(Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
+class Entry(Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, kw_only=True):
     """One file, link or empty directory."""
 
     path: str
@@ -46,7 +46,7 @@ class Entry(Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
     """Of what a script wrote, since scripts take the newest file by that; 0 in code."""
 
 
-class Tree(Struct, frozen=True, gc=False, kw_only=True):
+class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
     """Entries in the order of their paths."""
 
     format: int = FORMAT

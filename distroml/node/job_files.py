@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 
-from distroml.model import Job
+from distroml.model import Job, KeptFolder
 from distroml.runtime.blobs import downloads
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.folder.union import union
@@ -17,15 +17,20 @@ class JobFiles:
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
+        self._last: tuple[KeptFolder, Tree] | None = None
+        """Whoever downloads a directory asks for the same tree with each file."""
 
     async def tree(self, job: Job) -> Tree:
         if job.folder is None:
             return Tree()
+        if self._last is not None and self._last[0] == job.folder:
+            return self._last[1]
         fetcher = self._blobs.fetcher
         parts = {
             name: await fetcher.tree(name, fetcher.search(name, job)) for name in job.folder.trees
         }
-        return await asyncio.to_thread(union, job.folder, parts)
+        self._last = (job.folder, await asyncio.to_thread(union, job.folder, parts))
+        return self._last[1]
 
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]:
         return downloads.contents(self._blobs, job, entry)

@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from distroml.node.job_files import JobFiles
+from typing import cast, Any
 
 import aiohttp
 import msgspec
@@ -162,7 +163,8 @@ class MemoryNode:
         self.files: Any = None
         """What a test gives it that looks at files of checkpoints."""
         self.uploads: Any = None
-        self.job_files: Any = None
+        self.job_files = JobFiles(cast(Any, None))
+        """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)
         self.reports: dict[str, Observed] = {}
         self.barriers = 0

@@ -254,7 +254,7 @@ async def test_answers_of_what_lies_around_a_handler_are_described(api: Api) -> 
     api.node.raft_view = replace(api.node.raft_view, leader=None)
     api.node.knows_all = False
     for route in ROUTES:
-        path = route.path.format(job_id="job-1", slug="conflict", step=1, name="a")
+        path = route.path.format(job_id="job-1", slug="conflict", step=1, name="a", path="x")
         reply = await api.call(route.method, path)
         assert (reply.status == 503) == path.startswith("/api/"), path
     assert len(api.answers) > len(ROUTES)
@@ -300,7 +300,7 @@ async def test_answers_fit_their_own_schemas(api: Api) -> None:
         assert reply.status == answer.status, path
         msgspec.json.decode(reply.body, type=answer.body)
         checked += 1
-    assert checked == 15
+    assert checked == 16
 
 
 async def test_dashboard_is_one_page_that_loads_nothing_else(api: Api) -> None:

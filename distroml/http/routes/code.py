@@ -18,6 +18,8 @@ from distroml.spec import JobSpec
 async def offer(call: Call, query: Query) -> web.StreamResponse:
     """Name a list of files, sorted by path, and tell which of their contents are to be sent to this node."""
     body = await limits.read_large_body(call.request, call.settings, trees.MAX_TREE_BYTES)
+    if not body:
+        raise InvalidRequest("The body is empty; send a list of files as a JSON object.")
     _refuse_while_upgrading(call)
     return await patient_answer(call, call.services.uploads.offer(body))
 

@@ -9,6 +9,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from distroml.consensus.state import ClusterState
 from distroml.errors import FilesAway
 from distroml.model import Job
@@ -53,7 +55,7 @@ class Blobs:
         confirm: Callable[[], Awaitable[object]],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.node, self.voters, self.neighbours = node, voters, neighbours
+        self.node, self.voters, self._neighbours = node, voters, neighbours
         self._state, self._monotonic = state, monotonic
         self._roots, self._stores = Roots(), RunStores(stores)
         self.disk = Disk(node, directory)
@@ -130,17 +132,27 @@ class Blobs:
 
     async def replicate(self, root: Root, job: Job | None) -> Placed:
         """Have a tree that is whole here durable, here and on as many other nodes as can be had."""
+
+        async def ask(node: str) -> None:
+            try:
+                await self.exchange.keep(node, root.tree, self.node)
+            except NotAnswered:  # it may have found a blob damaged, which is then not here either
+                await self.bring(root.tree, job)
+                raise
+
         await self.disk.run(self.disk.blobs.sync)
-        placed = await place(
+        return await place(
             root.key,
-            copies=lambda: self.neighbours().copies(root.replicas),
-            others=lambda: self.neighbours().others,
+            copies=lambda: self._takers().copies(root.replicas),
+            others=lambda: self._takers().others,
             connected=self.exchange.connected,
-            ask=lambda node: self.exchange.keep(node, root.tree, self.node),
+            ask=ask,
         )
-        if placed.refusals:  # they may have found a blob damaged, which is then not here either
-            await self.bring(root.tree, job)
-        return placed
+
+    def _takers(self) -> Neighbours:
+        """Who may take copies. A voter that drains, or is yet to register, is better than nobody."""
+        near = self._neighbours()
+        return replace(near, others=near.others or self.voters.intersection(self.exchange.connected()))
 
     async def _through_voter(self, tree: str) -> str | None:
         """A voter that has fetched a tree for this learner, which has no link with the learners that may have it."""

@@ -92,7 +92,8 @@ class Collector:
             self._marked = (trees, await disk.blobs_of(trees))
         older = await disk.blobs_of(superseded)
         due = self._garbage.due(listing, self._marked[1], older, self._monotonic())
-        deleted = await disk.run(disk.blobs.remove_unclaimed, [(one, listing[one]) for one in due])
+        listed = [(name, listing[name]) for name in due]
+        deleted = await disk.run(disk.blobs.remove_unclaimed, listed)
         self.deleted += deleted
 
     async def clean_stores(self) -> None:

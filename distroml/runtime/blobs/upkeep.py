@@ -40,9 +40,13 @@ class TreeUpkeep(Rounds[Root]):
         super().__init__(lambda: {node, *exchange.connected()}, state, leads, monotonic)
         self._node, self._voters = node, voters
         self._own, self._exchange = own, exchange
+        self._backwards = False
 
     def _items(self, state: ClusterState) -> dict[str, Root]:
-        return roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
+        found = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
+        # Running scripts have new trees in every round, and would never leave a turn to jobs that have ended.
+        self._backwards = not self._backwards
+        return dict(reversed(found.items())) if self._backwards else found
 
     async def _look_after(self, item: Root, nodes: Mapping[str, Node]) -> Look:
         answers = await asyncio.gather(*(self._has(node, item.tree) for node in nodes))

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 import msgspec
 
@@ -20,11 +21,11 @@ from distroml.runtime.checkpoint.stores.interface import exists
 from distroml.runtime.replicas import wire
 from distroml.runtime.replicas.bringing import manifest_file, shard_files
 from distroml.runtime.replicas.copies import Copies
-from distroml.runtime.replicas.wire import File, Message
+from distroml.runtime.replicas.wire import File
 from distroml.spec import Checkpointing, JobSpec
 from tests.runtime.checkpoint.shards import JOB, RUN, committed
 
-Tamper = Callable[[str, str, Message], Message | None]
+Tamper = Callable[[str, str, Any], msgspec.Struct | None]
 """What becomes of a message from one node to another; None: it is lost."""
 
 
@@ -37,7 +38,7 @@ class FakeLinks:
         self.on_change: Callable[[str, bool], None] = lambda peer, up: None
 
     def subscribe(self, channel: Channel, handler: Callable[[str, bytes], None]) -> None:
-        assert channel is Channel.COPIES
+        assert channel is self._network.channel
         self.handler = handler
 
     def on_link(self, handler: Callable[[str, bool], None]) -> None:
@@ -51,7 +52,7 @@ class FakeLinks:
     def send(self, peer: str, channel: Channel, body: bytes) -> bool:
         if not self._network.linked(self.name, peer):
             return False
-        message = self._network.tamper(self.name, peer, wire.decode(body))
+        message = self._network.tamper(self.name, peer, self._network.decode(body))
         if message is not None:
             asyncio.get_running_loop().call_soon(self._arrive, peer, wire.encode(message))
         return True
@@ -69,7 +70,13 @@ class FakeLinks:
 class Network:
     """Who reaches whom."""
 
-    def __init__(self, voters: frozenset[str]) -> None:
+    def __init__(
+        self,
+        voters: frozenset[str],
+        channel: Channel = Channel.COPIES,
+        decode: Callable[[bytes], Any] = wire.decode,
+    ) -> None:
+        self.channel, self.decode = channel, decode
         self.links: dict[str, FakeLinks] = {}
         self.down: set[str] = set()
         self.tamper: Tamper = lambda sender, target, message: message
