@@ -31,7 +31,9 @@ _NO_PARTS = frozenset({"", ".", ".."})
 _SHOWN_CHARACTERS = 200
 
 
-class Entry(Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, kw_only=True):
+class Entry(
+    Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, kw_only=True
+):
     """One file, link or empty directory."""
 
     path: str

@@ -48,7 +48,9 @@ def test_other_documents_are_not_empty_trees(data: bytes) -> None:
 
 
 def test_code_is_limited_and_has_no_links_to_the_outside() -> None:
-    trees.check_code(trees.tree_of([Entry(path="a/l", link="../b"), file("b", trees.MAX_CODE_BYTES)]))
+    trees.check_code(
+        trees.tree_of([Entry(path="a/l", link="../b"), file("b", trees.MAX_CODE_BYTES)])
+    )
     for target in ("/data", "../../b"):
         with pytest.raises(InvalidTree, match="'a/l' is a link out of the code"):
             trees.check_code(trees.tree_of([Entry(path="a/l", link=target)]))

@@ -243,6 +243,8 @@ async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
 
 async def read_large_body(request: web.Request, settings: HttpSettings, most_bytes: int) -> bytes:
     """A JSON body that a program wrote, as it came; it may take as long as ``body_chunks`` allows."""
+    if not request.body_exists:
+        return b""
     _check_media(request)
     if (request.content_length or 0) > most_bytes:
         raise _too_large(most_bytes)

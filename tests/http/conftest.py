@@ -1,16 +1,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-
 from pathlib import Path
 
 import pytest
 
 from distroml.node.job_files import JobFiles
 from distroml.runtime.blobs.uploads import Uploads
-from tests.runtime.blobs.world import BlobWorld
-
 from tests.http.node import Api, MemoryNode, served
+from tests.runtime.blobs.world import BlobWorld
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from distroml.node.job_files import JobFiles
-from typing import cast, Any
+from typing import Any, cast
 
 import aiohttp
 import msgspec
@@ -42,6 +41,7 @@ from distroml.http.services import (
 )
 from distroml.http.tally import Tally
 from distroml.model import Generation, Job, Member
+from distroml.node.job_files import JobFiles
 from distroml.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec

@@ -36,7 +36,9 @@ async def submit(api: Api, code: str = NAME, **more: Any) -> Reply:
     return await api.call("POST", "/api/jobs", json={"script": "train.py", "code": code, **more})
 
 
-async def test_code_is_sent_once_in_as_many_requests_as_it_takes(api: Api, world: BlobWorld) -> None:
+async def test_code_is_sent_once_in_as_many_requests_as_it_takes(
+    api: Api, world: BlobWorld
+) -> None:
     offered = await offer(api)
     assert (offered["name"], offered["files"], len(offered["missing"])) == (NAME, 3, 3)
     assert (await put(api, upload_of(LARGE, b"")))["missing"] == [trees.name_of(SCRIPT)]
@@ -51,7 +53,9 @@ async def test_code_is_sent_once_in_as_many_requests_as_it_takes(api: Api, world
     assert edited["missing"] == [trees.name_of(b"edited")]
 
 
-async def test_what_another_node_has_is_not_sent_again(api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_another_node_has_is_not_sent_again(
+    api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("distroml.runtime.blobs.sources.ENOUGH_S", 20.0)
     world.write("c", FILES)
     assert (await offer(api))["missing"] == []
@@ -63,7 +67,9 @@ async def test_code_may_be_submitted_at_another_node(api: Api, world: BlobWorld)
     assert world.having(*FILES.values()) == "abc"
 
 
-async def test_no_job_is_taken_while_its_code_is_on_one_node(api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_job_is_taken_while_its_code_is_on_one_node(
+    api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(keeping, "PATIENCE_S", 0.01)
     world.write("a", FILES)
     world.wires.cut("a")
@@ -73,7 +79,9 @@ async def test_no_job_is_taken_while_its_code_is_on_one_node(api: Api, world: Bl
     assert not api.node.state().jobs
 
 
-async def test_a_draining_node_takes_the_copy_where_no_other_can(api: Api, world: BlobWorld) -> None:
+async def test_a_draining_node_takes_the_copy_where_no_other_can(
+    api: Api, world: BlobWorld
+) -> None:
     world.write("a", FILES)
     for node in "bc":
         world.set_status(node, NodeStatus.DRAINING)
@@ -90,7 +98,11 @@ async def test_a_file_that_was_damaged_here_is_asked_for_again(api: Api, world: 
 
 @pytest.mark.parametrize(
     ("code", "told"),
-    [(".", "Send the directory first"), (NAME, "Send it again"), (trees.name_of(SCRIPT), "not a list of files")],
+    [
+        (".", "Send the directory first"),
+        (NAME, "Send it again"),
+        (trees.name_of(SCRIPT), "not a list of files"),
+    ],
 )
 async def test_a_job_needs_uploaded_code(api: Api, world: BlobWorld, code: str, told: str) -> None:
     world.disk("a").put_bytes(SCRIPT)
@@ -134,7 +146,9 @@ async def test_an_upload_that_stands_still_is_ended(api: Api) -> None:
     assert (await api.call("PUT", f"/api/code/{NAME}", data=stalling())).status == 408
 
 
-async def test_a_list_of_files_is_checked_and_has_its_own_limit(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_list_of_files_is_checked_and_has_its_own_limit(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refused = await offer(api, trees.encode(tree_with({"../train.py": b""})))
     assert (refused["status"], refused["field"]) == (422, "entries[0]")
     long = TREE + b" " * api.node.settings.body_max_bytes

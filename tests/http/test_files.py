@@ -68,7 +68,13 @@ async def test_head_fetches_nothing(api: Api, world: BlobWorld) -> None:
 
 
 async def test_what_is_no_file_says_what_it_is(api: Api) -> None:
-    for path, told in {"out": "is a directory", "other": "is not among", "data/x": "leads out", "..%2Fx": "leads out", "loop": "in a circle"}.items():
+    for path, told in {
+        "out": "is a directory",
+        "other": "is not among",
+        "data/x": "leads out",
+        "..%2Fx": "leads out",
+        "loop": "in a circle",
+    }.items():
         reply = await api.get(f"{URL}/{path}")
         assert reply.status == 404
         assert told in reply.json["detail"]
@@ -83,7 +89,9 @@ async def test_a_damaged_copy_is_replaced_unnoticed(api: Api, world: BlobWorld) 
 
 @pytest.mark.usefixtures("streaming")
 @pytest.mark.parametrize("damaged_at", "ab")
-async def test_a_large_file_with_wrong_bytes_never_ends_well(api: Api, world: BlobWorld, damaged_at: str) -> None:
+async def test_a_large_file_with_wrong_bytes_never_ends_well(
+    api: Api, world: BlobWorld, damaged_at: str
+) -> None:
     name = world.disk(damaged_at).put_bytes(LARGE)
     world.damage(damaged_at, LARGE)
     with pytest.raises(aiohttp.ClientError):

@@ -14,8 +14,19 @@ from distroml.commands import FailGeneration, FinishRun
 from distroml.errors import OutcomeUnknown, Unavailable
 from distroml.http import views
 from distroml.model import Cause, FailureKind, JobStatus, Result
+from distroml.reports import Standby
 from tests.builders import commit
-from tests.http.node import WAIT_S, Api, MemoryNode, Reply, log_line, metric, served, until
+from tests.http.node import (
+    WAIT_S,
+    Api,
+    MemoryNode,
+    Observed,
+    Reply,
+    log_line,
+    metric,
+    served,
+    until,
+)
 
 SPEC = {
     "name": "mnist-ddp-demo",
@@ -243,6 +254,21 @@ async def test_stop(api: Api) -> None:
     assert (late.status, late.json["type"]) == (409, "/problems/conflict")
     missing = await api.call("POST", "/api/jobs/job-none/stop")
     assert missing.status == 404
+
+
+@pytest.mark.parametrize("script_pid", [2000, None])
+async def test_the_pid_of_a_script_job_is_the_script_s(api: Api, script_pid: int | None) -> None:
+    job_id = api.node.submit(script="python train.py", resources={"workers": 1})
+    api.node.run(job_id, workers=1)
+    report = api.node.reports["a"].report
+    standby = Standby(pid=3000, ready=True, memory_bytes=7)
+    fact = replace(report.workers[0], program_pid=script_pid, standby=standby)
+    api.node.reports["a"] = Observed(replace(report, workers=(fact,)))
+    (worker,) = (await api.get(f"/api/jobs/{job_id}")).json["workers"]
+    assert (worker["pid"], worker["worker_pid"]) == (script_pid, 1000)
+    assert worker["standby"] == {"pid": 3000, "ready": True, "memory_bytes": 7}
+    (listed,) = (await api.get("/api/cluster/workers")).json["workers"]
+    assert listed["pid"] == script_pid
 
 
 async def test_job_shape_while_running_and_after(api: Api) -> None:

@@ -152,7 +152,9 @@ class Blobs:
     def _takers(self) -> Neighbours:
         """Who may take copies. A voter that drains, or is yet to register, is better than nobody."""
         near = self._neighbours()
-        return replace(near, others=near.others or self.voters.intersection(self.exchange.connected()))
+        return replace(
+            near, others=near.others or self.voters.intersection(self.exchange.connected())
+        )
 
     async def _through_voter(self, tree: str) -> str | None:
         """A voter that has fetched a tree for this learner, which has no link with the learners that may have it."""

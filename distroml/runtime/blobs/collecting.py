@@ -16,7 +16,6 @@ from distroml.model import Job
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.disk import Disk
 from distroml.runtime.blobs.fetching import Fetcher
-from distroml.runtime.blobs.garbage import Garbage
 from distroml.runtime.blobs.roots import Roots
 from distroml.runtime.blobs.shared_store import RunStore, RunStores
 
@@ -49,7 +48,6 @@ class Collector:
         self._disk, self._roots, self._stores, self._fetcher = disk, needed, stores, fetcher
         self._state, self._leads = state, leads
         self._confirm, self._monotonic = confirm, monotonic
-        self._garbage = Garbage()
         self._marked: tuple[set[str], set[str]] = (set(), set())
         """The trees that were needed at the last look, and their blobs."""
         self.tasks: list[asyncio.Task[None]] = []
@@ -91,7 +89,7 @@ class Collector:
         if trees != self._marked[0]:
             self._marked = (trees, await disk.blobs_of(trees))
         older = await disk.blobs_of(superseded)
-        due = self._garbage.due(listing, self._marked[1], older, self._monotonic())
+        due = disk.garbage.due(listing, self._marked[1], older, self._monotonic())
         listed = [(name, listing[name]) for name in due]
         deleted = await disk.run(disk.blobs.remove_unclaimed, listed)
         self.deleted += deleted

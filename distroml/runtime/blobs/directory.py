@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import logging
 import os
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -27,8 +29,12 @@ from distroml.runtime.checkpoint.stores.publishing import sync_directory
 CHUNK_BYTES = 1024 * 1024
 MAX_OPEN_FILES = 32
 """Small blobs that are written before the first of them is waited for."""
+SYNC_THREADS = 16
+"""A file system serves all who wait for it with one flush of the disk."""
+CACHED_TREES, CACHED_TREE_BYTES = 8, 1024 * 1024
 
 _log = logging.getLogger(__name__)
+_decode_cached = functools.lru_cache(CACHED_TREES)(trees.decode)
 
 
 class MissingBlob(StoreError):
@@ -103,10 +109,13 @@ class BlobDirectory:
 
     def put_bytes(self, data: bytes) -> str:
         """Keep these contents; their name."""
-        return self.put_many([data])[0]
+        name = trees.name_of(data)
+        if self.claim({name: len(data)}) or not self.verify(name):
+            self.put_many([data])
+        return name
 
     def put_many(self, contents: Sequence[bytes]) -> list[str]:
-        """As ``put_bytes`` of each, with fewer waits for the disk."""
+        """Write all of these, with few waits for the disk; their names."""
         names = []
         for begin in range(0, len(contents), MAX_OPEN_FILES):
             with ExitStack() as stack:
@@ -137,10 +146,7 @@ class BlobDirectory:
             raise InvalidTree(
                 f"The list of files has more than {trees.MAX_TREE_BYTES:,} bytes; leave some out."
             )
-        name = trees.name_of(data)
-        if self.claim({name: len(data)}) or not self.verify(name):
-            self.put_bytes(data)
-        return name
+        return self.put_bytes(data)
 
     def new(self) -> NewBlob:
         self._make_root()
@@ -148,8 +154,11 @@ class BlobDirectory:
 
     def publish(self, *blobs: NewBlob) -> None:
         """Give blobs their names. They replace what has these, which may be damaged."""
-        for blob in blobs:
-            blob.sync()
+        if len(blobs) == 1:
+            blobs[0].sync()
+        else:
+            with ThreadPoolExecutor(SYNC_THREADS, "blobs-sync") as threads:
+                list(threads.map(NewBlob.sync, blobs))
         with self._locked(fcntl.LOCK_SH):
             for blob in blobs:
                 blob.path.replace(self._place(blob.name))
@@ -190,7 +199,7 @@ class BlobDirectory:
         """Raises ``InvalidTree`` for a blob that is something else."""
         if (self.size(name) or 0) > trees.MAX_TREE_BYTES and self.verify(name):
             raise InvalidTree(f"Blob {name} is too large to be a list of files.")
-        return trees.decode(b"".join(self.chunks(name)))
+        return decode_tree(b"".join(self.chunks(name)))
 
     def read_part(self, name: str, offset: int, length: int) -> bytes | None:
         """For a reader that verifies the whole; None where the blob is not here."""
@@ -267,6 +276,11 @@ class BlobDirectory:
                 descriptor, fcntl.LOCK_UN
             )  # a child that was forked meanwhile would hold it on
             os.close(descriptor)
+
+
+def decode_tree(data: bytes) -> trees.Tree:
+    """As ``trees.decode``, which takes far longer than reading and hashing; the same few trees are read again and again."""
+    return _decode_cached(data) if len(data) <= CACHED_TREE_BYTES else trees.decode(data)
 
 
 def _temporary_in(directory: Path) -> Path:

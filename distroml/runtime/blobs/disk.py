@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
 from distroml.errors import InvalidTree, StoreError
 from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
+from distroml.runtime.blobs.garbage import Garbage
 from distroml.trees import Tree
 
 THREADS = 4
@@ -21,9 +22,12 @@ _Arguments = TypeVarTuple("_Arguments")
 
 
 class Disk:
+    """The directory, and which of its blobs the collector has found unneeded."""
+
     def __init__(self, node: str, root: Path) -> None:
         self.node = node
         self.blobs = BlobDirectory(root)
+        self.garbage = Garbage()
         self._threads = ThreadPoolExecutor(THREADS, "blobs")
 
     def close(self) -> None:
@@ -43,6 +47,15 @@ class Disk:
                 f"Node '{self.node}' cannot keep files in {self.blobs.root}: {error.strerror or error}. Make room on "
                 "that disk, or repair it."
             ) from error
+
+    async def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Which blobs of a tree are missing, that is leased or named by a job; the others stay.
+
+        Only those whose grace has begun need a claim on the disk: no other is deleted before a look that sees the tree.
+        """
+        if endangered := {name: size for name, size in sizes.items() if name in self.garbage}:
+            await self.run(self.blobs.claim, endangered)
+        return await self.run(self.blobs.missing, sizes)
 
     async def tree(self, name: str) -> Tree | None:
         """None where it is not here; raises ``InvalidTree`` for a blob that is something else."""

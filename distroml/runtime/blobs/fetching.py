@@ -58,7 +58,7 @@ class Fetcher:
         async with self._turns.setdefault(name, asyncio.Lock()):  # who comes second finds it here
             tree = await self.tree(name, search)
             own = {name: await self._disk.run(self._disk.blobs.size, name) or 0}
-            if missing := await self._disk.run(self._disk.blobs.claim, own | tree.blobs):
+            if missing := await self._disk.claim(own | tree.blobs):
                 await self.blobs(tree, missing, search)
             return tree
 

@@ -20,6 +20,9 @@ class Garbage:
         self._unneeded: dict[str, tuple[int, float]] = {}
         """The last claim of each, and when its grace ends."""
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._unneeded
+
     def due(
         self,
         listing: Mapping[str, int],

@@ -21,7 +21,7 @@ from distroml.errors import (
 )
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.cluster import Blobs
-from distroml.runtime.blobs.directory import CHUNK_BYTES, MAX_OPEN_FILES
+from distroml.runtime.blobs.directory import CHUNK_BYTES, MAX_OPEN_FILES, decode_tree
 from distroml.runtime.blobs.sources import holders
 from distroml.trees import Tree
 
@@ -55,8 +55,8 @@ class Uploads:
             InvalidTree: it is none, or none that code can be.
         """
         blobs, disk = self._blobs, self._disk
-        tree = await disk.run(lambda: trees.check_code(trees.decode(encoded)))
-        name = await disk.run(disk.blobs.put_tree, tree)
+        tree = await disk.run(lambda: trees.check_code(decode_tree(encoded)))
+        name = await disk.run(disk.blobs.put_bytes, trees.encode(tree))
         upload = await self._progress(name, tree)
         if upload.missing and await self._is_at_peer(name):
             with contextlib.suppress(FilesLost, FilesAway):
@@ -127,7 +127,7 @@ class Uploads:
 
     async def _progress(self, name: str, tree: Tree) -> Upload:
         self._blobs.lease(name)
-        missing = await self._disk.run(self._disk.blobs.claim, tree.blobs)
+        missing = await self._disk.claim(tree.blobs)
         return Upload(
             name=name, files=len(tree.entries), size_bytes=tree.size_bytes, missing=list(missing)
         )

@@ -66,6 +66,14 @@ async def test_what_a_client_was_told_not_to_send_stays(world: BlobWorld) -> Non
     assert (world.having(b"old"), world.having(b"unused")) == ("a", "")
 
 
+async def test_an_offer_stops_a_deletion_that_was_decided_before_it(world: BlobWorld) -> None:
+    world.disk("a").put_bytes(b"old")
+    await world.collect(0)
+    decided = world.disk("a").listing()
+    await Uploads(world.blobs["a"]).offer(trees.encode(tree_with({"x": b"old"})))
+    assert world.disk("a").remove_unclaimed(decided.items()) == 0
+
+
 @pytest.mark.parametrize("how", ["claimed", "committed"])
 async def test_what_becomes_needed_during_a_look_stays(world: BlobWorld, how: str) -> None:
     name = world.write("a", {"x": b"data"})

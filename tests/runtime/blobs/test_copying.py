@@ -22,7 +22,9 @@ SMALL = FILES["train.py"]
 
 
 @pytest.mark.parametrize(("replicas", "copies"), [(None, 2), (1, 1), (3, 3), (5, 3)])
-async def test_a_folder_is_on_as_many_nodes_as_checkpoints(tmp_path: Path, replicas: int | None, copies: int) -> None:
+async def test_a_folder_is_on_as_many_nodes_as_checkpoints(
+    tmp_path: Path, replicas: int | None, copies: int
+) -> None:
     async with BlobWorld(tmp_path, replicas=replicas) as world:
         await world.save("a", FILES)
         assert len(world.having(*ALL)) == copies
@@ -34,7 +36,10 @@ async def test_only_what_changed_travels(tmp_path: Path) -> None:
         for line in (b"1", b"2", b"3"):
             reads = world.record_reads()
             name = await world.save("a", FILES | {"log": line})
-            assert [one.name for read in reads for one in read.pieces] == [name, trees.name_of(line)]
+            assert [one.name for read in reads for one in read.pieces] == [
+                name,
+                trees.name_of(line),
+            ]
 
 
 async def test_small_files_travel_in_batches_and_once_for_all_who_ask(tmp_path: Path) -> None:
@@ -47,7 +52,9 @@ async def test_small_files_travel_in_batches_and_once_for_all_who_ask(tmp_path: 
 
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=len)
-async def test_a_damaged_copy_is_passed_over_dropped_and_replaced(tmp_path: Path, data: bytes) -> None:
+async def test_a_damaged_copy_is_passed_over_dropped_and_replaced(
+    tmp_path: Path, data: bytes
+) -> None:
     async with BlobWorld(tmp_path) as world, within():
         name = world.write("ab", FILES)
         world.damage("a", data)
@@ -81,7 +88,9 @@ async def test_the_next_node_goes_on_where_one_broke_off(tmp_path: Path, damaged
         assert set(world.disk("c").listing()) == {name, trees.name_of(LARGE)}
 
 
-async def test_a_node_that_says_nothing_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_says_nothing_is_not_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for limit in ("ANSWER_S", "STALLED_S"):
         monkeypatch.setattr(exchange, limit, 1000.0)
     monkeypatch.setattr("distroml.runtime.blobs.sources.ENOUGH_S", 1000.0)
@@ -109,7 +118,9 @@ async def test_code_that_cannot_be_fetched_says_why_and_what_to_do(tmp_path: Pat
         name = world.write("a", FILES)
         world.change(spec=replace(world.job.spec, code=name))
         await world.stop("a")
-        with pytest.raises(FilesAway, match=r"Node 'a' cannot be reached\. Bring back .*, or submit"):
+        with pytest.raises(
+            FilesAway, match=r"Node 'a' cannot be reached\. Bring back .*, or submit"
+        ):
             await world.blobs["c"].bring(name, world.job)
         world.start("a")
         world.damage("a", SMALL)
@@ -153,7 +164,9 @@ async def test_what_a_draining_node_has_is_copied(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("gone_at_c", "lost"), [(LARGE, 0), (SMALL, 1)], ids=["other", "same"])
-async def test_two_partial_copies_make_a_whole_one(tmp_path: Path, gone_at_c: bytes, lost: int) -> None:
+async def test_two_partial_copies_make_a_whole_one(
+    tmp_path: Path, gone_at_c: bytes, lost: int
+) -> None:
     async with BlobWorld(tmp_path) as world:
         world.commit_folder(world.write("bc", FILES))
         for node, data in (("b", SMALL), ("c", gone_at_c)):

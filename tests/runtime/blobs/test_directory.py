@@ -29,7 +29,9 @@ def test_a_file_comes_back_as_it_was_put(blobs: BlobDirectory, tmp_path: Path, d
     assert list(blobs.listing()) == [trees.name_of(data)]
 
 
-def test_a_damaged_blob_is_dropped_and_overwrites_nothing(blobs: BlobDirectory, tmp_path: Path) -> None:
+def test_a_damaged_blob_is_dropped_and_overwrites_nothing(
+    blobs: BlobDirectory, tmp_path: Path
+) -> None:
     name, file = blobs.put_bytes(LARGE), tmp_path / "file"
     flip(blobs.path(name), 5)
     file.write_bytes(b"before")
