@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
-from distroml.http.views import Timestamp, timestamp
+from distroml.http.views import Pid, Timestamp, WorkerPid, pid_of, timestamp
 from distroml.model import Node, NodeStatus
 from distroml.reports import StepTiming
 
@@ -79,7 +79,8 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
     rank: int
     worker: Annotated[int, Meta(description="names the process on its node")]
     node: str
-    pid: int | None
+    pid: Pid
+    worker_pid: WorkerPid
     phase: str
     step: int
     epoch: int
@@ -219,7 +220,8 @@ def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> Wo
                     rank=fact.rank,
                     worker=fact.worker,
                     node=name,
-                    pid=fact.pid,
+                    pid=pid_of(job, fact),
+                    worker_pid=fact.pid,
                     phase=fact.phase.value,
                     step=fact.step,
                     epoch=fact.epoch,

@@ -37,6 +37,13 @@ NotFinite = Annotated[
     ),
 ]
 
+Pid = Annotated[
+    int | None, Meta(description="of what trains: of a script job the script, null while none runs")
+]
+WorkerPid = Annotated[
+    int | None, Meta(description="of the process that starts a script; else the same as pid")
+]
+
 WorkerKey = tuple[str, int, int, str]
 """(job id, generation, rank, node)"""
 Facts = Mapping[WorkerKey, WorkerFact]
@@ -47,12 +54,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
 
     rank: int
     node: str
-    pid: Annotated[
-        int | None,
-        Meta(
-            description="of the process that trains; of a script job the script's, null while none runs"
-        ),
-    ]
+    pid: Pid
     phase: Annotated[
         str, Meta(description="a WorkerPhase, or PENDING: assigned and not yet reported")
     ]
@@ -63,9 +65,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     timing: Annotated[
         StepTiming | None, Meta(description="where its time goes; null until it has trained")
     ] = None
-    worker_pid: Annotated[
-        int | None, Meta(description="of the process that starts a script; else the same as pid")
-    ] = None
+    worker_pid: WorkerPid = None
     standby: Annotated[
         Standby | None, Meta(description="what takes over from a script; null where nothing does")
     ] = None
@@ -103,10 +103,16 @@ class ResultView(Struct, frozen=True, kw_only=True):
     """What a finished run left behind."""
 
     state_digest: Annotated[
-        str, Meta(description="SHA-256 over the final model and optimizer tensors in name order")
+        str,
+        Meta(
+            description="SHA-256 over the final model and optimizer tensors in name order; empty of a script"
+        ),
     ]
     sample_digest: Annotated[
-        str, Meta(description="rolling SHA-256 over the sample ids that each step consumed")
+        str,
+        Meta(
+            description="rolling SHA-256 over the sample ids that each step consumed; empty of a script"
+        ),
     ]
     step: int
     epoch: int
@@ -277,6 +283,11 @@ def step_of(job: Job, facts: Facts) -> int:
     return _position(job, _facts_of_job(job, facts))[0]
 
 
+def pid_of(job: Job | None, fact: WorkerFact) -> int | None:
+    """The process that people know as the rank."""
+    return fact.program_pid if job is not None and job.spec.script else fact.pid
+
+
 def incident_view(one: Incident) -> IncidentView:
     """One failure with its recovery so far."""
     return IncidentView(
@@ -352,7 +363,7 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
             WorkerView(
                 rank=member.rank,
                 node=member.node,
-                pid=(fact.program_pid if job.spec.script else fact.pid) if fact else None,
+                pid=pid_of(job, fact) if fact else None,
                 phase=fact.phase.value if fact else PENDING,
                 step=fact.step if fact else generation.resume_step,
                 worker=fact.worker if fact else None,

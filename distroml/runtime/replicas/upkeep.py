@@ -33,7 +33,7 @@ LOOK_S = 2.0
 """Pause between two rounds, give or take a quarter."""
 PATIENCE_S = 10.0
 """How long a node may be away before what it has counts as lost."""
-CHECKPOINTS_PER_ROUND = 32
+ITEMS_PER_ROUND = 32
 COPIES_AT_ONCE = 2
 """Copies that are made at a time. Restores and new checkpoints come first."""
 RETRY_S = 5.0
@@ -122,7 +122,7 @@ class Rounds(ABC, Generic[_Item]):
             return
         nodes = {name: node for name, node in state.nodes.items() if name in reachable}
         due = [name for name in listed if self._is_due(name, nodes, now_s)]
-        for name in due[:CHECKPOINTS_PER_ROUND]:
+        for name in due[:ITEMS_PER_ROUND]:
             if self._leads():
                 self._looks[name] = await self._look_after(listed[name], nodes)
 
