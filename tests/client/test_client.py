@@ -289,12 +289,13 @@ async def test_the_synchronous_client_works_beside_a_running_loop() -> None:
 
 
 def test_the_synchronous_client_leaves_no_thread_and_closes_twice() -> None:
+    before = set(threading.enumerate())
     client = Client(REFUSED, timeout_s=5)
     with pytest.raises(errors.Unavailable):
         client.health()
     client.close()
     client.close()
-    assert "distroml-client" not in {thread.name for thread in threading.enumerate()}
+    assert "distroml-client" not in {thread.name for thread in set(threading.enumerate()) - before}
 
 
 def test_the_synchronous_client_has_the_same_methods() -> None:

@@ -1,4 +1,4 @@
-"""Scripts, functions and sweeps from the command line and from Python, on real nodes."""
+"""Scripts, functions and sweeps from the command line and from Python, on a real node."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ FILES = {
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    nodes = LocalCluster(tmp_path_factory.mktemp("nodes"), **warm(nodes=1, learners=1, slots=1))
+    nodes = LocalCluster(tmp_path_factory.mktemp("nodes"), **warm(nodes=1, slots=2))
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         yield runner.run(nodes.__aenter__())
         runner.run(nodes.__aexit__())

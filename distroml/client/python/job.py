@@ -33,6 +33,8 @@ DISPLAY_TIMEOUT_S: Final = 3.0
 class JobFailed(DistroMLError):
     """A job has ended without a result: it failed, or was stopped or cancelled."""
 
+    slug, title, status, exit_code = "job-failed", "Job failed", 409, 1
+
 
 class _Lines(str):
     """Text that a notebook or prompt shows line by line, not in quotes."""
