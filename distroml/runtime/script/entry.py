@@ -31,6 +31,7 @@ from distroml.runtime.script.keeper import Keeper
 from distroml.runtime.script.membership import Left, Membership, Surroundings
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes import adopt_orphans, end_all
+from distroml.runtime.script.progress import Saves
 from distroml.runtime.script.relay import Relay
 
 FAILED_EXIT = 1
@@ -93,16 +94,16 @@ class ScriptWorker:
         around = Surroundings(
             self.plan, self.link, self._orders, self._alarm, keeper, self._relay, self._relayed
         )
-        generation = saved_step = 0
+        generation, saves = 0, Saves()
         while True:
             self._join = join = self._orders.wait_for_join(after=generation)
             generation = join.generation
-            self._membership = membership = Membership(join, around, self._left_at, saved_step)
+            self._membership = membership = Membership(join, around, self._left_at, saves)
             end = membership.live()
             if isinstance(end, WorkerOutcome):
                 return Finished(generation=generation, outcome=end)
             membership.leave()
-            saved_step = membership.progress.saved_step
+            saves = membership.progress.saves
             self._part(generation, end)
 
     def stay(self) -> None:

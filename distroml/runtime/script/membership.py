@@ -24,7 +24,7 @@ from distroml.runtime.script.observer import Observer
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.place import Offer, Place
 from distroml.runtime.script.programs import Program
-from distroml.runtime.script.progress import ScriptProgress
+from distroml.runtime.script.progress import Saves, ScriptProgress
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.status import Status
@@ -68,11 +68,11 @@ class Membership:
 
     Args:
         left_at: when this worker had left the generation before.
-        saved_step: at which step it last knew a script to have saved.
+        saves: those that it knew of then.
     """
 
     def __init__(
-        self, join: Join, around: Surroundings, left_at: float | None, saved_step: int
+        self, join: Join, around: Surroundings, left_at: float | None, saves: Saves
     ) -> None:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
@@ -80,7 +80,7 @@ class Membership:
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
-        self.progress = ScriptProgress(saved_step, restarted=join.generation > 1)
+        self.progress = ScriptProgress(saves, restarted=join.generation > 1)
 
     def live(self) -> WorkerOutcome | Left:
         """Until the script is done, has failed, or is to stop. After ``Left``, call ``leave``.
@@ -116,8 +116,9 @@ class Membership:
             self._kill()
         keeper.install(self._while_preparing)
         self._place = Place(join.host, keeps_store=join.rank == 0)
-        offers = self._exchange(self._place.offer(self.progress.saved_step))
-        self.progress.saved_step = max(one.saved_step for one in offers)
+        offers = self._exchange(self._place.offer(self.progress.saves))
+        for offer in offers:
+            self.progress.learn(offer.saves)
         self.status.mark(met_at=host_time())
         keeper.prepare(join, self._while_preparing)
         told = contract.of_generation(join, offers[0].store, [one.address for one in offers])
@@ -142,7 +143,7 @@ class Membership:
         program = keeper.start(join, late)
         observer.begin(program)
         self._observer = observer
-        keeper.folder.watch(join, program.pid, observer.steps)
+        keeper.folder.watch(join, program.pid, observer.last_step_s)
         self._relay.begin(join)
         files = "its own files" if keeper.folder.saved else "scratch"
         how = "after a cold start" if program.is_cold else "in standby processes"
@@ -229,7 +230,8 @@ class Membership:
         self.status.finishes()
         keeper.reserve.dismiss("the script had ended")
         self._kill()
-        keeper.folder.finish(self._check, whole=exit_code == 0)
+        chose_the_moment = exit_code is not None and exit_code >= 0
+        keeper.folder.finish(self._check, whole=chose_the_moment, stopped=stopped)
         return self._outcome(stopped=stopped)
 
     def _parks(self) -> bool:

@@ -52,11 +52,15 @@ class Stepped(_News, frozen=True):
 
 
 class Saved(_News, frozen=True):
-    """``torch.save`` has returned."""
+    """``torch.save`` has written a file."""
+
+    modified_ns: int
 
 
 class Loaded(_News, frozen=True):
-    """``torch.load`` has."""
+    """``torch.load`` has read one."""
+
+    modified_ns: int
 
 
 class Logged(_News, frozen=True):

@@ -54,12 +54,10 @@ class Observer:
         with self._lock:
             self._program = None
 
-    def steps(self) -> int:
-        """Its step as of this moment; for any thread."""
-        with self._lock:
-            if self._program is not None:
-                self.progress.hear(self._program.news(), time.monotonic())
-            return self.progress.step
+    def last_step_s(self) -> float | None:
+        """When (monotonic) its optimizer last made a step, as of this moment; for any thread."""
+        self._hear()
+        return self.progress.last_step_s
 
     def records(self) -> list[MetricRecord]:
         """The metrics since the last call."""
@@ -69,15 +67,22 @@ class Observer:
     def look(self, standby: Iterable[int], *, final: bool = False) -> None:
         """Bring the progress up to date; with ``final``, however long that takes."""
         now_s = time.monotonic()
+        # Read first: the steps after which these were written have then been told.
+        found = {source: reader.read(final=final) for source, reader in self._readers.items()}
         with self._lock:
-            self.steps()
-            for source, reader in self._readers.items():
-                self.progress.read(source, reader.read(final=final), now_s)
+            self._hear()
+            for source, readings in found.items():
+                self.progress.read(source, readings, now_s)
         if now_s - self._surveyed_s >= SURVEY_S:
             self._survey(descendants(standby), now_s)
 
     def last_output(self) -> str:
         return end_of_file(self._log, self._log_begins)
+
+    def _hear(self) -> None:
+        with self._lock:
+            if self._program is not None:
+                self.progress.hear(self._program.news(), time.monotonic())
 
     def _survey(self, pids: list[int], now_s: float) -> None:
         progress, used_s, log_bytes = self.progress, processor_s(pids), _log_bytes()

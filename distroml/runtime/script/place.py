@@ -15,6 +15,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from distroml.runtime.script.progress import Saves
+
 STORE_TIMEOUT_S = 60.0
 SIOCGIFADDR = 0x8915
 
@@ -26,8 +28,8 @@ class Offer(Struct, frozen=True, array_like=True):
     """``host:port`` that it has to itself."""
     store: str
     """That of torch's store; empty where another rank's worker has it."""
-    saved_step: int
-    """At which step it last knew a script to have saved."""
+    saves: Saves
+    """Those that it knows of."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -50,9 +52,9 @@ class Place:
         self._store: Any = None
         self._store_address = f"{self._host}:{self._open_store(host)}" if keeps_store else ""
 
-    def offer(self, saved_step: int) -> Offer:
+    def offer(self, saves: Saves) -> Offer:
         address = f"{self._host}:{self._reserved.getsockname()[1]}"
-        return Offer(address, self._store_address, saved_step)
+        return Offer(address, self._store_address, saves)
 
     def close(self) -> None:
         """Offer nothing any more."""

@@ -1,7 +1,7 @@
 """How far a script has got, from what it tells, prints and writes. Pure.
 
 An optimizer says that a step was made, but not always which one: a script that resumes goes on from a step that only it knows. The
-best source counts: the optimizer's own number, then the step at which the script last saved, then the first step that it names.
+best source counts: the optimizer's own number, then the step at which the file that it loads was saved, then the first step that it names.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ from distroml.runtime.training.metrics import first_of
 from distroml.runtime.training.timing import StepClock
 
 MAX_NAMES = 1024
+MAX_SAVES = 32
+
+Saves = dict[int, int]
+"""Steps by the time at which a file was modified, which stays when it is renamed or brought to another node."""
 
 
 class Source(IntEnum):
@@ -32,25 +36,25 @@ class ScriptProgress:
     """Of one rank in one generation.
 
     Args:
-        saved_step: at which step a rank last saved something, as far as a worker saw it.
+        saves: at which steps the ranks last saved files, as far as a worker saw it.
         restarted: whether the script may go on from an earlier start.
     """
 
-    def __init__(self, saved_step: int = 0, *, restarted: bool = False) -> None:
+    def __init__(self, saves: Saves | None = None, *, restarted: bool = False) -> None:
         self.step = 0
-        self.saved_step = saved_step
+        self.saves = dict(saves or {})
         self.resume_step: int | None = None
         """From where it went on; None where nothing shows that."""
         self.stepped_s: float | None = None
         """When (monotonic) it made its first step."""
+        self.last_step_s: float | None = None
         self.meets_since_s: float | None = None
         self.counted = False
         """Whether each of its steps is seen."""
         self.timing: StepTiming | None = None
         self.latest: dict[str, float] = {}
         self._restarted = restarted
-        self._is_python = self._met = self._loaded = False
-        self._last_step_s = 0.0
+        self._is_python = self._met = False
         self._clock = StepClock()
         self._sources: dict[str, Source] = {}
         self._calls: dict[str, int] = {}
@@ -60,6 +64,10 @@ class ScriptProgress:
     def alone(self) -> bool:
         """Whether it is known not to have met the other ranks."""
         return self._is_python and not self._met
+
+    def learn(self, saves: Saves) -> None:
+        """Take note of saves; the newest are kept."""
+        self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
 
     def hear(self, told: Iterable[News], now_s: float) -> None:
         """Take what the script's processes have told."""
@@ -75,10 +83,10 @@ class ScriptProgress:
                     self.meets_since_s = now_s
                 case Met():
                     self._met, self.meets_since_s = True, None
-                case Saved() if self.counted:
-                    self.saved_step = self.step
-                case Loaded():
-                    self._loaded = True
+                case Saved(modified_ns=modified_ns) if self.counted:
+                    self.learn({modified_ns: self.step})
+                case Loaded(modified_ns=modified_ns) if not self.counted:
+                    self.resume_step = self.saves.get(modified_ns, self.resume_step)
         self.timing = self._clock.timing()
 
     def read(self, source: Source, readings: Iterable[Reading], now_s: float) -> None:
@@ -101,17 +109,15 @@ class ScriptProgress:
         ]
 
     def _on_step(self, told: Stepped) -> None:
-        if self.counted:
-            self._clock.add(max(0.0, told.monotonic_s - self._last_step_s), 0.0, 0.0, 0.0)
-        else:
+        if self.last_step_s is not None:
+            self._clock.add(max(0.0, told.monotonic_s - self.last_step_s), 0.0, 0.0, 0.0)
+        if not self.counted:
             self.counted, self.stepped_s = True, told.monotonic_s
             if told.step:
                 self.resume_step = told.step - 1
-            elif self._loaded and self.saved_step:
-                self.resume_step = self.saved_step
             self.step = self.resume_step or 0
         self.step += 1
-        self._last_step_s = told.monotonic_s
+        self.last_step_s = told.monotonic_s
 
     def _add(
         self, source: Source, step: int | None, values: Mapping[str, float], now_s: float

@@ -205,9 +205,9 @@ async def test_steps_are_seen_and_a_script_that_makes_no_more_is_replaced(job):
 
     async def points():
         answer = await job.client.metrics(job.id, name="twice")
-        return [(one["step"], one["value"]) for one in answer["series"]["twice"]["points"]]
+        return [(one["steps"], one["values"]) for one in answer["series"]]
 
-    wanted = [(step, 2 * step) for step in range(1, 9)]
+    wanted = [([*range(1, 9)], [*range(2, 17, 2)])]
     await job.cluster.until(points, lambda found: found == wanted, "a value for each step")
 
 

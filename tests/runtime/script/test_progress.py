@@ -20,19 +20,19 @@ def recorded(progress):
 @pytest.mark.parametrize(
     ("told", "resumed", "step"),
     [
-        ([Loaded(), Stepped(1.0, 41), Stepped(2.0)], 40, 42),
-        ([Loaded(), Stepped(1.0), Stepped(2.0)], 20, 22),
+        ([Loaded(5), Stepped(1.0, 41), Stepped(2.0)], 40, 42),
+        ([Loaded(5), Stepped(1.0), Stepped(2.0)], 20, 22),
         ([Stepped(1.0), Logged(31, "loss", 1.0), Stepped(2.0)], None, 32),
         ([Stepped(1.0), Stepped(2.0)], None, 2),
     ],
-    ids=["adam", "sgd from its last save", "as it says", "from scratch"],
+    ids=["adam", "sgd from the save that it loads", "as it says", "from scratch"],
 )
 def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
-    progress = ScriptProgress(saved_step=20, restarted=True)
+    progress = ScriptProgress({5: 20, 6: 30}, restarted=True)
     progress.hear(told, 2.0)
     assert (progress.resume_step, progress.step) == (resumed, step)
-    progress.hear([Saved()], 3.0)
-    assert progress.saved_step == step
+    progress.hear([Saved(7)], 3.0)
+    assert progress.saves[7] == step
 
 
 def test_printed_values_never_replace_logged_ones():

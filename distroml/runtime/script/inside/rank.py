@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
@@ -95,16 +96,19 @@ class Rank:
             self._line.tell("Met")
 
     def _watch_files(self, module: Any) -> None:
-        def telling(kind: str) -> Callable[..., Any]:
+        def telling(kind: str, place: int) -> Callable[..., Any]:
             def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
                 result = function(*arguments, **named)
-                self._line.tell(kind)
+                file: Any = arguments[place] if len(arguments) > place else named.get("f")
+                with contextlib.suppress(OSError, TypeError, ValueError):  # it may be in memory
+                    found = os.stat(file.fileno() if hasattr(file, "fileno") else file)
+                    self._line.tell(kind, found.st_mtime_ns)
                 return result
 
             return around
 
-        wrap(module, "save", telling("Saved"))
-        wrap(module, "load", telling("Loaded"))
+        wrap(module, "save", telling("Saved", 1))
+        wrap(module, "load", telling("Loaded", 0))
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
