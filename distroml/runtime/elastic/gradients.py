@@ -77,7 +77,6 @@ class GradientMean:
         self._buckets: list[Bucket] = []
         self._placed: set[nn.Parameter] = set()
 
-    @torch.no_grad()
     def average(self, touched: set[int]) -> None:
         """Average the gradients that any rank has touched. The others stay as they are, also None."""
         if self._group.world_size == 1:

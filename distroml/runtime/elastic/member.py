@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 import msgspec
+import torch
 
 from distroml.errors import DistroMLError
 from distroml.reports import Marks, StepTiming, WorkerPhase
@@ -192,7 +193,7 @@ class Member:
 
     def _average(self) -> None:
         if touched := self._watch.take():
-            with self.exchanging():
+            with self.exchanging(), torch.no_grad():
                 self._gradients.average(touched)
 
     def _commit(self) -> bool:

@@ -179,10 +179,10 @@ class Run:
         """The mean of a number over the ranks, which all call this. In a step that is ``interrupted``, the number itself."""
         member = self._begun("run.mean()")
         own = float(value.detach() if isinstance(value, Tensor) else value)
+        rows = [_NUMBER.pack(own)]
         with member.exchanging():
-            rows = gather(member.group, "run.mean()", _NUMBER.pack(own))
-            return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
-        return own
+            rows = gather(member.group, "run.mean()", rows[0])
+        return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
 
     def _loop(self, state: State, total: int) -> Iterator[int]:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here

@@ -98,8 +98,10 @@ class State:
         at_rest.load(self._shared, StateBlob(tensors, snapshot.shared.values))
         gradients = self._shared.values.pop("gradients")
         for parameter, saved in zip(self.parameters, gradients, strict=True):
-            dense, is_sparse = saved or (None, False)
-            parameter.grad = dense.to_sparse(1) if is_sparse else dense
+            parameter.grad = None
+            if saved is not None:
+                dense, is_sparse = saved
+                parameter.grad = dense.to_sparse(1) if is_sparse else dense
         for name, by_rank in snapshot.own.items():
             values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
         if rank >= snapshot.world_size:  # it must not draw what another rank does

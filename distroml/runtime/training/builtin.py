@@ -74,21 +74,26 @@ def load_adapter(spec: JobSpec) -> FrameworkAdapter:
         InvalidSpec: the module, the class or a method of it is missing; the message names which.
     """
     before = frozenset(sys.modules)
-    kind = BuiltinAdapter if spec.entrypoint is None else _user_class(spec.entrypoint)
+    kind = BuiltinAdapter if spec.entrypoint is None else _user_class(spec.entrypoint, spec.code)
     note_loaded(spec.entrypoint and spec.entrypoint.partition(":")[0], before)
     adapter = kind()
     adapter.spec = spec
     return adapter
 
 
-def _user_class(entrypoint: str) -> type[FrameworkAdapter]:
+def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
     module_name, _, class_name = entrypoint.partition(":")
     where = f"entrypoint '{entrypoint}'"
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
+        advice = (
+            "Nor is it in the job's code: submit the directory that has it"
+            if code
+            else "Install it on every node, or send it along: distroml submit --code . JOB_FILE"
+        )
         whose = (
-            "is not on this node's Python path"
+            f"is not on this node's Python path. {advice}"
             if _within(module_name, error.name)
             else (f"imports '{error.name}', which is not installed on this node")
         )

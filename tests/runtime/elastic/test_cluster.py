@@ -1,0 +1,64 @@
+"""The example of ``distroml.elastic`` on real nodes, one of which is lost, beside the same under torchrun."""
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from distroml.local_cluster import LocalCluster, free_ports
+from tests.integration.jobs import until_status
+from tests.warm.client import ROOT, warm
+
+pytestmark = pytest.mark.integration
+
+TIMEOUT_S = 240
+LOOP = "    for step in run.steps(STEPS):\n"
+HOLDS_UNTIL_A_FAILURE = """\
+        while step == 20 and run.generation == 1 and "hold" in sys.argv and not run.interrupted:
+            time.sleep(0.05)
+"""
+
+
+def shortened_example() -> str:
+    source = (ROOT / "examples/elastic.py").read_text().replace("STEPS = 1000", "STEPS = 40")
+    assert LOOP in source
+    return "import sys, time\n" + source.replace(LOOP, LOOP + HOLDS_UNTIL_A_FAILURE)
+
+
+def under_torchrun(folder: Path) -> str:
+    place = ["--master-addr=127.0.0.1", f"--master-port={free_ports(1)[0]}", "--nproc-per-node=2"]
+    command = [sys.executable, "-m", "torch.distributed.run", *place, "train.py"]
+    return subprocess.check_output(command, cwd=folder, text=True, timeout=TIMEOUT_S).splitlines()[
+        -1
+    ]
+
+
+@pytest.mark.timeout(3 * TIMEOUT_S)
+async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
+    (folder := tmp_path / "code").mkdir()
+    (folder / "train.py").write_text(shortened_example())
+    expected = await asyncio.to_thread(under_torchrun, folder)
+    assert expected.startswith("accuracy")
+    async with (
+        LocalCluster(tmp_path / "cluster", **warm(nodes=3, slots=1)) as cluster,
+        cluster.client() as client,
+    ):
+        spec = {"script": "python train.py hold", "resources": {"workers": 2}, "standby": False}
+        job_id = (await client.submit(spec | {"code": await client.upload_code(folder)}))["job_id"]
+        job = await cluster.until(
+            lambda: client.job(job_id),
+            lambda job: [one["step"] for one in job["workers"]] == [20, 20],
+            "both ranks to complete 20 steps",
+            timeout_s=TIMEOUT_S,
+        )
+        cluster.nodes[job["workers"][0]["node"]].power_off()
+        await until_status(cluster, client, job_id, "COMPLETED", timeout_s=TIMEOUT_S)
+
+        async def lines():
+            return "\n".join(one["line"] for one in (await client.logs(job_id))["lines"])
+
+        said = await cluster.until(lines, lambda said: "accuracy" in said, "the last line")
+        assert expected in said
+        assert "rank 0 goes on after step 20, from rank " in said
