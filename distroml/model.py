@@ -334,6 +334,8 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     """Checkpoint directories that count only once every node has its files of them."""
     newest: tuple[str, ...] = ()
     """Of each series of checkpoint directories, the last one that was written there."""
+    deleted: tuple[str, ...] = ()
+    """Checkpoint directories that are in the tree only for the case that no newer one is whole."""
     logs: tuple[str, ...] = ()
     """Files that are appended to, although their names do not say so."""
 

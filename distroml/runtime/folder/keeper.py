@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import time
 from collections import defaultdict
 from collections.abc import Collection
@@ -13,10 +12,10 @@ from distroml import trees
 from distroml.model import KeptFolder
 from distroml.runtime.folder import names, saves
 from distroml.runtime.folder.deletions import Deletions, still_needed
-from distroml.runtime.folder.formats import is_complete, is_lines
+from distroml.runtime.folder.formats import is_complete
 from distroml.runtime.folder.holding import Held
 from distroml.runtime.folder.ledger import Ledger
-from distroml.runtime.folder.logs import has_more_lines, is_note
+from distroml.runtime.folder.logs import Logs, is_note
 from distroml.runtime.folder.notices import Notices
 from distroml.runtime.folder.pending import Pending
 from distroml.runtime.folder.saves import Save, Since, Stamps
@@ -25,15 +24,10 @@ from distroml.runtime.folder.union import Entries, up_to
 from distroml.runtime.folder.versions import Versions
 from distroml.runtime.folder.writers import Scripts, Writers
 
-MAX_FILES = 50_000
-"""That one node keeps of a run. The last tenth is for checkpoints, so that an unpacked dataset does not crowd them out."""
 MAX_HELD = 256
 """Files of one save that are held still at once; further ones are copied in turn."""
 CATCH_S = 0.1
 """How long a look waits for the gap between two writes of a file that is hardly ever closed."""
-LOG_EVERY_S = 1.0
-LOG_BYTES_PER_S = 1024**2
-"""A log is copied as a whole, so a long one less often, and not during a recovery."""
 RETRY_S = 5.0
 ANNOUNCED_S = 5.0
 """By then every node that writes into a series of checkpoint directories has said so in a commit."""
@@ -59,10 +53,10 @@ class Keeper:
         self._writers, self._pinned, self._notices = writers, pinned, notices
         self._pending = Pending()
         self._due_s: dict[str, float] = {}
-        """When a log is copied next, or a group for which there was no room."""
+        """When a group is tried again for which there was no room."""
         self._deletions = Deletions()
         self._open_since_s: dict[str, float] = {}
-        self._shorter_since_s: dict[str, float] = {}
+        self._logs = Logs(ledger, versions, writers)
         self._scripts, self._stepped_ns, self._now_s = Scripts.RUNNING, 0, 0.0
         self._kept: dict[str, Entries] = {}
         """The ledger's entries by group, without logs."""
@@ -95,7 +89,7 @@ class Keeper:
         self._pending.retain(groups)
         self._kept = defaultdict(dict)
         for path, entry in ledger.entries.items() if groups else ():
-            if not self._is_log(path):
+            if not self._ledger.is_log(path):
                 self._kept[names.group_of(path)][path] = entry
         for group, files in groups.items():
             self._pending.see(group, files, self._now_s)
@@ -104,15 +98,14 @@ class Keeper:
         ):
             self._try(group, groups[group])
         for path, stamp in logs.items():
-            self._try(path, {path: stamp})
-        gone = ledger.entries.keys() - listing.files.keys()
-        if scripts is not Scripts.DONE:
-            saving = any(group.endswith("/") for group in self._pending.groups)
-            gone = self._deletions.final(ledger.entries, gone, self._now_s, saving=saving)
-            gone -= still_needed(gone, ledger, committed)
-        for path in gone:
-            del ledger.entries[path]
-            ledger.settled.pop(path, None)
+            if self._is_unfinished(
+                names.group_of(path)
+            ):  # which must not come back for a log's sake
+                ledger.entries.pop(path, None)
+                ledger.settled.pop(path, None)
+            else:
+                self._try(path, {path: stamp})
+        self._forget_deleted(listing.files, committed)
         self._tidy(listing)
         return listing
 
@@ -126,11 +119,26 @@ class Keeper:
             if problem := trees.path_problem(path):
                 self._notices.say("name", f"{path!r} is not kept: it {problem}")
                 self.in_use.add(path)
-            elif self._is_log(path):
+            elif self._ledger.is_log(path):
                 logs[path] = stamp
             else:
                 groups[names.group_of(path)][path] = stamp
+        for path in self._ledger.entries.keys() & files.keys() if groups else ():
+            if (
+                self._ledger.is_log(path)
+                and names.checkpoint_of(path)
+                and names.group_of(path) in groups
+            ):
+                logs[path] = files[path]
         return groups, logs
+
+    def _is_unfinished(self, group: str) -> bool:
+        """Whether it is a checkpoint directory that was begun, and never whole."""
+        return (
+            group in self._pending.groups
+            and not self._kept[group]
+            and bool(names.checkpoint_of(group))
+        )
 
     def _try(self, group: str, files: Stamps) -> None:
         if self._scripts is Scripts.RUNNING and group in self._due_s:
@@ -138,7 +146,7 @@ class Keeper:
         if self._scripts is Scripts.KILLED and files.items() <= self._ledger.unkept.items():
             return
         try:
-            if group in files and self._is_log(group):
+            if group in files and self._ledger.is_log(group):
                 self._keep_log(group)
             else:
                 self._keep_save(group, files)
@@ -153,56 +161,10 @@ class Keeper:
                 "Make room, or leave out with 'keep' what is not needed.",
             )
 
-    # --- logs ---
-
-    def _is_log(self, path: str) -> bool:
-        return names.is_log(path) or path in self._ledger.logs
-
     def _keep_log(self, path: str) -> None:
-        before = self._ledger.entries.get(path)
         with Held(self._scanner.root / path) as file:
-            is_rewritten = before is not None and file.stamp.size_bytes < before.size_bytes
-            if is_rewritten and not self._is_new_log(path, file):
-                return
-            if self._scripts is Scripts.KILLED and file.stamp.size_bytes > LOG_BYTES_PER_S:
+            if not self._logs.keep(path, file, self._scripts):
                 self.in_use.add(path)
-                return
-            self._shorter_since_s.pop(path, None)
-            self._check_count([path])
-            self._ledger.entries[path] = self._versions.add(path, file)
-            self._ledger.settled[path] = file.stamp
-            self._due_s[path] = self._now_s + max(
-                LOG_EVERY_S, file.stamp.size_bytes / LOG_BYTES_PER_S
-            )
-
-    def _is_new_log(self, path: str, file: Held) -> bool:
-        """Whether a log is shorter than it was because it was begun anew, not because a table is half rewritten."""
-        if self._scripts is Scripts.DONE or path.endswith((".log", "-wal")):
-            return True
-        if self._scripts is not Scripts.RUNNING:
-            return False
-        shorter_s = self._now_s - self._shorter_since_s.setdefault(path, self._now_s)
-        return (file.freeze() or shorter_s >= saves.PATIENCE_S) and self._writers.are_well()
-
-    def _acts_as_log(self, group: str, path: str, file: Held, *, is_open: bool) -> bool:
-        if (
-            file.link
-            or names.is_temporary(path)
-            or (names.is_state(path) and not path.endswith(".txt"))
-        ):
-            return False
-        if not is_open:
-            return group == path and has_more_lines(file, self._ledger.entries.get(path))
-        if path not in self._ledger.opened:
-            return file.is_appended_to()
-        known = self._pending.groups[group]
-        grows = known.changes >= saves.HABIT and self._now_s - known.began_s >= saves.QUIET_S
-        return (
-            grows
-            and group == path
-            and path not in self._ledger.closed
-            and is_lines(file.descriptor)
-        )
 
     # --- saves ---
 
@@ -217,7 +179,9 @@ class Keeper:
             for path in sorted(listed, key=lambda path: path in self._ledger.opened):
                 with self._opened(path, held) as file:
                     is_open = not file.freeze(self._patience_s(group, path))
-                    if self._acts_as_log(group, path, file, is_open=is_open):
+                    if self._logs.acts_as_one(
+                        path, file, is_open=is_open, grows=self._pending.grows(group, self._now_s)
+                    ):
                         self._ledger.logs.add(path)
                         self._keep_log(path)
                     elif is_open:
@@ -328,7 +292,7 @@ class Keeper:
 
     def _copy(self, group: str, save: Save, held: dict[str, Held]) -> None:
         """All files of a save, or none."""
-        self._check_count(save.files)
+        self._ledger.check_room(save.files)
         entries = {}
         for path, stamp in save.files.items():
             with self._opened(path, held) as file:
@@ -342,13 +306,6 @@ class Keeper:
         if save.checkpoint:
             self._note_checkpoint(save.checkpoint, save.files)
 
-    def _check_count(self, paths: Collection[str]) -> None:
-        entries = self._ledger.entries
-        new = sum(path not in entries for path in paths)
-        limit = MAX_FILES if any(map(names.is_state, paths)) else MAX_FILES * 9 // 10
-        if new and len(entries) + new > limit:
-            raise OSError(errno.EDQUOT, f"the job has more than {limit:,} files")
-
     def _note_checkpoint(self, checkpoint: names.Numbered, files: Stamps) -> None:
         ledger = self._ledger
         ledger.presumed &= {f"{checkpoint.path}/"}
@@ -356,6 +313,22 @@ class Keeper:
             until_s = ledger.series_began_s.setdefault(checkpoint.series, self._now_s) + ANNOUNCED_S
             if saves.is_by_rank(files, {one.rank for one in self._writers.records()}):
                 ledger.sharded[checkpoint.path] = until_s
+
+    # --- what is gone ---
+
+    def _forget_deleted(self, files: Stamps, committed: KeptFolder | None) -> None:
+        ledger = self._ledger
+        gone = ledger.entries.keys() - files.keys()
+        needed: set[str] = set()
+        if self._scripts is not Scripts.DONE:
+            saving = any(group.endswith("/") for group in self._pending.groups)
+            gone = self._deletions.final(ledger.entries, gone, self._now_s, saving=saving)
+            needed = still_needed(gone, ledger, committed)
+        for path in gone - needed:
+            del ledger.entries[path]
+            ledger.settled.pop(path, None)
+        deleted = {*map(names.checkpoint_of, needed)} - {*map(names.checkpoint_of, files)}
+        ledger.deleted = tuple(sorted(one.path for one in deleted if one))
 
     def _tidy(self, listing: Listing) -> None:
         """Drop what is known of versions that are kept or gone, and note which checkpoint directories are under way."""
@@ -380,7 +353,7 @@ class Keeper:
             for path, stamp in files.items()
             if ledger.presumed and stamp.modified_ns > settled_ns
         }
-        busy = set(map(names.group_of, self.in_use))
+        busy = set(map(names.group_of, self.in_use & ledger.opened))
         self._open_since_s = {
             group: at_s for group, at_s in self._open_since_s.items() if group in busy
         }

@@ -6,16 +6,22 @@ directory; then the node begins with what was committed.
 
 from __future__ import annotations
 
+import errno
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 from distroml.errors import UNDECODABLE
+from distroml.runtime.folder import names
 from distroml.runtime.folder.layout import RunDirectory
 from distroml.runtime.folder.saves import Stamps
 from distroml.runtime.folder.union import Entries
+
+MAX_FILES = 50_000
+"""That one node keeps of a run. The last tenth is for checkpoints, so that an unpacked dataset does not crowd them out."""
 
 
 class Ledger(Struct, kw_only=True):
@@ -50,10 +56,27 @@ class Ledger(Struct, kw_only=True):
     """Files that turned out to be logs."""
     presumed: set[str] = set()
     """Groups that count as whole although no earlier save says what belongs in them."""
+    deleted: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     sharded: dict[str, float] = {}
-    """As in ``FolderPart``, each with the monotonic seconds until which that holds."""
+    """These three are as in ``FolderPart``; each of the last with the monotonic seconds until which that holds."""
     series_began_s: dict[str, float] = {}
+
+    def is_log(self, path: str) -> bool:
+        return names.is_log(path) or path in self.logs
+
+    def has_room(self, paths: Collection[str]) -> bool:
+        new = sum(path not in self.entries for path in paths)
+        return not new or len(self.entries) + new <= _limit(paths)
+
+    def check_room(self, paths: Collection[str]) -> None:
+        """Raise ``OSError`` where these would be too many entries."""
+        if not self.has_room(paths):
+            raise OSError(errno.EDQUOT, f"the job has more than {_limit(paths):,} files")
+
+
+def _limit(paths: Collection[str]) -> int:
+    return MAX_FILES if any(map(names.is_state, paths)) else MAX_FILES * 9 // 10
 
 
 _decoder = msgspec.msgpack.Decoder(Ledger)

@@ -51,9 +51,11 @@ def numbered(directory: str) -> Numbered | None:
         return None
     parent, slash, name = directory.rpartition("/")
     found = _NUMBERED.fullmatch(name)
-    if found is None or not (found[1] or name.isdigit()):  # such as a date
+    # A bare number may as well be a class of a dataset.
+    if found is None or not (found[1] or (name.isdigit() and _STATE_DIRECTORY.search(parent))):
         return numbered(parent)
-    if not found[1] and (outer := numbered(parent)):  # such as a rank's own in a checkpoint
+    # A rank's own directory in a checkpoint, or DeepSpeed's in one of the Trainer.
+    if (outer := numbered(parent)) and (not found[1] or found[1] == "global_step"):
         return outer
     return Numbered(parent + slash + found[1], numbers_in(name), directory)
 

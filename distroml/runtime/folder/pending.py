@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from distroml.runtime.folder.names import shape_of
 from distroml.runtime.folder.saves import HABIT, QUIET_S, Save, Stamps, doubt
+
+MAX_HABITS = 1024
 
 
 @dataclass
@@ -20,8 +23,11 @@ class _Group:
 class _Habit:
     """Saves in a row that look alike."""
 
-    likeness: object
-    files: int
+    doubt: object
+    extent: int
+    """How many files, or kinds of files, they have. One with fewer is under way."""
+    last: str
+    """The kind of file that they end with; empty: any."""
     began_s: float
     saves: set[object] = field(default_factory=set)
 
@@ -32,46 +38,45 @@ class Pending:
     def __init__(self) -> None:
         self.groups: dict[str, _Group] = {}
         self._habits: dict[str, _Habit] = {}
-        self._series: dict[str, _Habit] = {}
+        """By group or series. They outlast the files, which a script may delete before each save."""
 
-    def see(self, group: str, files: Stamps, now_s: float) -> float:
-        """For how many seconds the group has been like this."""
+    def see(self, group: str, files: Stamps, now_s: float) -> None:
         known = self.groups.setdefault(group, _Group(files, now_s, now_s))
         if known.files != files:
             known.files, known.changed_s, known.changes = files, now_s, known.changes + 1
-        return now_s - known.changed_s
+
+    def grows(self, group: str, now_s: float) -> bool:
+        """Whether it has been changing for a while."""
+        known = self.groups[group]
+        return known.changes >= HABIT and now_s - known.began_s >= QUIET_S
 
     def repeats(self, group: str, save: Save, now_s: float) -> int:
         """How often the script has saved like this, once it has been doing so for a while."""
-        count = len(save.files)
+        last = max(save.files, key=lambda path: save.files[path].modified_ns)
         if save.checkpoint:
-            habit = self._series.get(save.checkpoint.series)
-            if habit is None or count > habit.files:
-                habit = self._series[save.checkpoint.series] = _Habit(None, count, now_s)
-            if count < habit.files:
-                return 0
-            this: object = group
+            key, seen = save.checkpoint.series, _Habit(None, len(save.files), "", now_s)
         else:
-            this = max(stamp.modified_ns for stamp in save.files.values())
             # A file that is waited for, and does get written now and then, is worth the wait.
-            awaited = save.files.get(doubted := doubt(save))
-            likeness = (doubted, awaited if awaited and awaited.modified_ns != this else None)
-            habit = self._habits.get(group)
-            if habit is None or habit.likeness != likeness:
-                habit = self._habits[group] = _Habit(likeness, count, now_s)
+            doubted = doubt(save)
+            awaited = None if doubted == last else save.files.get(doubted)
+            kinds = len({*map(shape_of, save.files)})
+            key, seen = group, _Habit((shape_of(doubted), awaited), kinds, shape_of(last), now_s)
+        habit = self._habits.get(key)
+        if habit is None or seen.extent > habit.extent or seen.doubt != habit.doubt:
+            habit = self._habits[key] = seen
+        if len(self._habits) > MAX_HABITS:
+            del self._habits[next(iter(self._habits))]
+        if (seen.extent, seen.last) != (habit.extent, habit.last):
+            return 0
         if len(habit.saves) < HABIT:
-            habit.saves.add(this)
+            habit.saves.add(save.checkpoint or save.files[last])
         return len(habit.saves) if now_s - habit.began_s >= QUIET_S else 0
 
     def settle(self, group: str, save: Save) -> None:
         """It is kept."""
         self.groups.pop(group, None)
-        self._habits.pop(group, None)
-        if save.checkpoint:
-            self._series.pop(save.checkpoint.series, None)
+        self._habits.pop(save.checkpoint.series if save.checkpoint else group, None)
 
     def retain(self, groups: Collection[str]) -> None:
         """Forget all others."""
-        for group in self.groups.keys() - set(groups):
-            del self.groups[group]
-            self._habits.pop(group, None)
+        self.groups = {group: known for group, known in self.groups.items() if group in groups}

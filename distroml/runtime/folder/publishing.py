@@ -64,6 +64,7 @@ class Publisher:
         part = replace(
             part,
             unfinished=_bounded(ledger.unfinished),
+            deleted=_bounded(ledger.deleted),
             sharded=_bounded(reversed(ledger.sharded)),
             newest=_bounded(newest.values()),
         )

@@ -24,6 +24,7 @@ from distroml.runtime.folder.union import (
     union,
     without,
     without_clashes,
+    without_deleted,
 )
 from distroml.runtime.folder.writers import Scripts
 from distroml.trees import Entry
@@ -48,7 +49,7 @@ class Restorer:
         self._listing = keeper.look(site.writers(ledger).ending() or Scripts.KILLED)
         # A killed process may not have let go of its checkpoint yet.
         self._in_use = {
-            path for path in keeper.in_use if names.is_log(path) or not names.is_state(path)
+            path for path in keeper.in_use if ledger.is_log(path) or not names.is_state(path)
         }
         torn = {
             path
@@ -108,6 +109,7 @@ class Restorer:
         trees = {name: blobs.read_tree(name) for name in folder.trees}
         dropped = incomplete(folder, trees)
         entries, contents = without(by_path(union(folder, trees)), dropped)
+        entries = without_deleted(entries, folder)
         blobs.put_many(contents)
         self._ledger.logs = {path for part in folder.parts for path in part.logs}
         self._arrange(entries)
@@ -154,7 +156,7 @@ class Restorer:
 
     def _place(self, entry: Entry) -> None:
         site = self._site
-        is_log = names.is_log(entry.path) or entry.path in self._ledger.logs
+        is_log = self._ledger.is_log(entry.path)
         try:
             place(entry, site.run.files, site.versions.holder_of(entry), in_place=is_log)
         except MissingBlob:
@@ -181,10 +183,7 @@ class Restorer:
             home=before.home,
             generation=join.generation,
             scripts=join.local_world_size,
-            saved=any(
-                not (names.is_log(path) or names.is_settings(path) or path in before.logs)
-                for path in written
-            ),
+            saved=any(not (before.is_log(path) or names.is_settings(path)) for path in written),
             since=since,
             node_count=join.node_count,
             node_rank=join.node_rank,

@@ -107,6 +107,15 @@ def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, lis
     return left, contents
 
 
+def without_deleted(entries: Entries, folder: KeptFolder) -> Entries:
+    """The entries without checkpoint directories that a script has deleted, where there is a newer one."""
+    found = sorted(filter(None, {*map(checkpoint_of, entries)}))
+    newest = {one.series: one for one in found}.values()
+    deleted = {path for part in folder.parts for path in part.deleted}
+    gone = {one for one in found if one.path in deleted and one not in newest}
+    return {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}
+
+
 def up_to(last: Numbered, others: Iterable[Numbered | None]) -> Iterator[Numbered]:
     """Those of the series of ``last`` that are not newer than it."""
     return (one for one in others if one and one.series == last.series and one <= last)

@@ -14,14 +14,15 @@ from distroml.runtime.control.meetings import LARGEST_VALUE, BarrierTimeout
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.folder.code import shipped
 from distroml.runtime.folder.layout import Check, locked
-from distroml.runtime.folder.ledger import load
+from distroml.runtime.folder.ledger import Ledger, load
 from distroml.runtime.folder.restoring import Restorer
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.watching import RETRY_S, Watch
 from distroml.runtime.folder.writers import OwnWriter, Scripts, Status, Writers
 
 CHECK_S = 0.1
-FINISH_ATTEMPTS = 10
+FINISH_S = 90.0
+"""How long the last files of a job wait for a disk or store that fails."""
 FAILED_S = 3.0
 """How long the news of a failure waits for the files that may explain it."""
 
@@ -106,14 +107,19 @@ class Folder:
         if not writers.have_reached(Status.TERMINATED):
             return
         scripts = writers.ending() or Scripts.FAILED
-        for _ in range(FINISH_ATTEMPTS):
+        ends_s = time.monotonic() + FINISH_S
+        while True:
             try:
-                if self._commit(join, scripts, check):
+                ledger = self._commit(join, scripts, check)
+                if not ledger.unkept:
                     site.mark_only_copy(False)
                     return
-                break
+                if not ledger.has_room(ledger.unkept):  # unlike a full disk, that does not pass
+                    break
             except (DistroMLError, OSError) as error:
                 site.say_uncommitted(error)
+            if time.monotonic() >= ends_s:
+                break
             time.sleep(RETRY_S)
             check()
         site.mark_only_copy(True)
@@ -150,18 +156,18 @@ class Folder:
 
         return locked(run.lock, ask)
 
-    def _commit(self, join: Join, scripts: Scripts, check: Check) -> bool:
-        """Look once more and commit; whether there was room for all that is whole."""
+    def _commit(self, join: Join, scripts: Scripts, check: Check) -> Ledger:
+        """Look once more, and commit."""
         site = self._site
         with self._turn(check):
             ledger = load(site.run)
             if ledger.generation != join.generation or not ledger.scripts:
-                return True  # it is the next generation's by now
+                return ledger  # it is the next generation's by now
             site.keeper(ledger).look(scripts)
             site.store(ledger)
             offer = site.publisher.offer(ledger)
         site.publisher.publish(offer, join.generation, check)
-        return not ledger.unkept
+        return ledger
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:
         """All nodes commit, and then all take what was committed; again where a late commit came between two of them."""

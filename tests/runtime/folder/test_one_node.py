@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.folder import keeper, versions, witness, working
+from distroml.runtime.folder import ledger, versions, witness, working
 from tests.runtime.folder.world import World, until
 
 Said = Callable[[], str]
@@ -104,6 +104,13 @@ def test_a_checkpoint_directory_that_lacks_files_goes_and_the_open_log_stays(
     assert rank.folder.saved == bool(before)
 
 
+def test_a_table_in_an_unfinished_checkpoint_goes_with_it(world: World) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, {"checkpoint-1/history.csv": "1"})
+    rank.do("begin('checkpoint-1/model.pt', '1')")
+    assert not list(world.restart("a")[0].folder.path.iterdir())
+
+
 def test_an_old_checkpoint_is_given_up_only_for_a_whole_new_one(world: World) -> None:
     (rank,) = world.start("a")
     world.save(rank, trainer(10))
@@ -193,7 +200,7 @@ def test_odd_files_do_not_keep_others_from_being_kept(world: World, said: Said) 
     ("limit", "told"),
     [
         ((versions, "RESERVE_BYTES", 2**62), "no room"),
-        ((keeper, "MAX_FILES", 0), "more than 0 files"),
+        ((ledger, "MAX_FILES", 0), "more than 0 files"),
     ],
 )
 def test_what_there_is_no_room_for_is_told_and_stays_where_it_is(
@@ -204,6 +211,7 @@ def test_what_there_is_no_room_for_is_told_and_stays_where_it_is(
     told: str,
 ) -> None:
     monkeypatch.setattr(*limit)
+    monkeypatch.setattr(working, "FINISH_S", 0)
     (rank,) = world.start("a")
     rank.write({"ckpt.pt": "1"})
     until(lambda: told in said(), "the notice")
@@ -224,7 +232,7 @@ def test_a_store_that_is_away_is_told_and_tried_again(
     world.copies["a"].cut_off = False
     world.until_committed({"ckpt.pt": "1"})
     world.copies["a"].cut_off = True
-    monkeypatch.setattr(working, "RETRY_S", 0)
+    monkeypatch.setattr(working, "FINISH_S", 0)
     rank.write({"ckpt.pt": "2"})
     rank.finish()
     assert rank.run.only_copy.exists()
