@@ -297,6 +297,7 @@ class LocalWorker:
     def _enter(self, join: Join) -> None:
         """Take note that it is in another generation now. What it said of the former one does not count any more."""
         self._keys_sent.clear()
+        self.stopped_since_s = None  # that may have been its script of the generation before
         self._ranks[join.generation] = join.rank
         while len(self._ranks) > KEPT_RANKS:
             del self._ranks[next(iter(self._ranks))]

@@ -128,7 +128,9 @@ def doubt(save: Save) -> str:
         if entry := by_name.get(_name(path)) or by_shape.get(shape_of(_name(path))):
             former[path] = entry
         complete = save.complete[path]
-        if complete is False or (complete is None and entry and _has_shrunk(entry, stamp)):
+        # When an exception ends it, torch.save still closes its archive in good form.
+        is_proven = complete and path.endswith(".json")
+        if complete is False or (not is_proven and entry and _has_shrunk(entry, stamp)):
             return path
     if save.checkpoint is None:
         return _left_behind(save.files, former, ordered)

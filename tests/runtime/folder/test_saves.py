@@ -71,7 +71,9 @@ def test_the_save_before_says_what_is_still_to_come(now: str, before: str, await
 
 
 def test_a_file_that_an_exception_has_closed_early_is_not_taken() -> None:
-    assert not is_over(save("ckpt.pt", "ckpt.pt", size_bytes=2500), Since(quiet_s=QUIET_S))
+    half = save("ckpt.pt", "ckpt.pt", size_bytes=2500)
+    assert not is_over(half, Since(quiet_s=QUIET_S))
+    assert not is_over(half._replace(complete={"ckpt.pt": True}), Since(quiet_s=QUIET_S))
 
 
 @pytest.mark.parametrize(
