@@ -49,6 +49,7 @@ class Stepped(_News, frozen=True):
     monotonic_s: float
     step: _Step | None = None
     """Of the first one, where the optimizer knows which one it was."""
+    pid: int = 0
 
 
 class Saved(_News, frozen=True):

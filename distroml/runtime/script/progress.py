@@ -55,6 +55,7 @@ class ScriptProgress:
         self.latest: dict[str, float] = {}
         self._restarted = restarted
         self._is_python = self._met = False
+        self._stepping: set[int] = set()
         self._clock = StepClock()
         self._sources: dict[str, Source] = {}
         self._calls: dict[str, int] = {}
@@ -109,6 +110,11 @@ class ScriptProgress:
         ]
 
     def _on_step(self, told: Stepped) -> None:
+        # Processes that a script has started itself make each step together.
+        together = bool(self._stepping) and told.pid not in self._stepping
+        self._stepping = {told.pid, *self._stepping} if together else {told.pid}
+        if together:
+            return
         if self.last_step_s is not None:
             self._clock.add(max(0.0, told.monotonic_s - self.last_step_s), 0.0, 0.0, 0.0)
         if not self.counted:

@@ -35,6 +35,12 @@ def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
     assert progress.saves[7] == step
 
 
+def test_processes_of_one_script_make_their_steps_together():
+    progress = ScriptProgress()
+    progress.hear([Stepped(1.0, None, pid) for pid in (7, 8, 8, 7, 7, 8)], 1.0)
+    assert progress.step == 3
+
+
 def test_printed_values_never_replace_logged_ones():
     progress = ScriptProgress()
     progress.hear([Stepped(1.0), Logged(None, "loss", 0.123456)], 1.0)

@@ -120,10 +120,10 @@ class Rank:
             return
         if not self._stepped:
             self._wait("trains")
-            self._line.tell("Stepped", time.monotonic(), _steps_of(optimizer))
+            self._line.tell("Stepped", time.monotonic(), _steps_of(optimizer), os.getpid())
         elif id(optimizer) in self._stepped:
             self._stepped.clear()
-            self._line.tell("Stepped", time.monotonic())
+            self._line.tell("Stepped", time.monotonic(), None, os.getpid())
         self._stepped.add(id(optimizer))
 
 
@@ -131,7 +131,10 @@ def _create_store(
     create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
 ) -> Any:
     """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
-    if str(port) != os.environ.get("DISTROML_STORE_PORT"):
+    is_ours = os.environ.get("TORCHELASTIC_RUN_ID") == os.environ.get(
+        "DISTROML_JOB_ID"
+    )  # else torchrun runs within
+    if is_ours and str(port) != os.environ.get("DISTROML_STORE_PORT"):
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     return create(host, port, *more, **named)
 
