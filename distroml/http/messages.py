@@ -354,7 +354,7 @@ class Reader:
         newest = await self._history.newest(self._job.job_id)
         state, observed = self._services.state(), self._services.observed()
         facts, waiting = facts_of(observed), self._services.waiting
-        view = job_view(self._job, facts, newest, time.time(), waiting)
+        view = job_view(self._job, facts, newest, time.time(), waiting, state.level)
         cluster = resources_view(state, observed)
         message = ResourceMessage(
             workers=view.workers,

@@ -15,6 +15,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from distroml import levels
 from distroml.http.services import ObservedNode
 from distroml.model import ASSIGNED, WAITING, Cause, Generation, Incident, Job, JobStatus, Member
 from distroml.reports import Standby, StepTiming, WorkerFact
@@ -99,7 +100,7 @@ class CheckpointSummary(Struct, frozen=True, kw_only=True):
     newest_step: int | None
 
 
-class ResultView(Struct, frozen=True, kw_only=True):
+class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """What a finished run left behind."""
 
     state_digest: Annotated[
@@ -219,6 +220,7 @@ def job_view(
     newest: Newest,
     now: float,
     waiting: Callable[[], Mapping[str, str]] = dict,
+    level: int = levels.NEWEST,
 ) -> JobView:
     """The full body of one job.
 
@@ -227,9 +229,10 @@ def job_view(
         newest: what history has of it.
         now: Unix seconds.
         waiting: tells for what jobs wait that do not go on, by job id; asked only where this one waits.
+        level: the cluster's.
     """
     mine = _facts_of_job(job, facts)
-    step, epoch = _end(job, newest) if job.terminal else _position(job, mine)
+    step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
     total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
     saved = job.newest_checkpoint()
     metrics = with_result(job, newest.values)
@@ -336,10 +339,12 @@ def _position(job: Job, mine: list[WorkerFact]) -> tuple[int, int]:
     return max([_saved_position(job), *((fact.step, fact.epoch) for fact in mine)])
 
 
-def _end(job: Job, newest: Newest) -> tuple[int, int]:
+def _end(job: Job, newest: Newest, level: int) -> tuple[int, int]:
     """(steps completed, epoch) of a job that has ended; without a result, the furthest that it came."""
     if job.result is not None:
         return job.result.step, job.result.epoch
+    if level == levels.FIRST:  # nodes of the first version answer too, and tell what it saved
+        return _saved_position(job)
     step, epoch = max(_saved_position(job), (newest.step, newest.epoch))
     failed_at = [incident.highest_step for incident in job.incidents]
     return max(step, job.highest_step, *failed_at), epoch

@@ -36,7 +36,11 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
     if known.machine == machine():
         exact.append("state_digest")
     async with LocalCluster(tmp_path, **warm(slots=SLOTS)) as cluster, cluster.client() as client:
-        assert forgotten(_stored(known), await remembered(client, known.ended)) == []
+        stored, found = _stored(known), await remembered(client, known.ended)
+        assert forgotten(stored, found) == []
+        for name, one in stored.items():  # people compare these as a whole
+            assert found[name]["job"]["result"] == one["job"]["result"]
+            assert found[name]["metrics"] == one["metrics"]
         for name, job_id in known.unfinished.items():
             job = await client.wait(job_id, WAIT_S)
             result, before = job["result"], known.results[name]
@@ -72,9 +76,11 @@ async def test_an_opening_that_is_interrupted_anywhere_loses_nothing(
 
 
 def _stored(known: Known) -> dict[str, Any]:
-    """Without the steps of jobs that have no result: the first version forgot them, and told 0."""
+    """Without the empty remarks that the commit of one archive had in its answers."""
     found: dict[str, Any] = copy.deepcopy(known.remembered)
     for one in found.values():
-        if one["job"]["result"] is None:
-            del one["job"]["step"]
+        for answer in (one["job"]["result"] or {}, *one["metrics"]):
+            for name in ("not_finite", "whole_from_step"):
+                if name in answer and not answer[name]:
+                    del answer[name]
     return found

@@ -37,7 +37,7 @@ class LogsQuery(Read, frozen=True, kw_only=True):
     tail: Annotated[int, Meta(ge=0, le=10_000, description="newest lines")] = 100
 
 
-class SeriesView(Struct, frozen=True, kw_only=True):
+class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """One metric over steps; ``steps`` and ``values`` have the same length."""
 
     name: str
@@ -54,9 +54,9 @@ class SeriesView(Struct, frozen=True, kw_only=True):
         int,
         Meta(
             description="the first step from which on all points are kept: a very long run keeps the lowest and the highest "
-            "values of its older steps only; 0: all of the range is kept"
+            "values of its older steps only; left out where all of the range is kept"
         ),
-    ]
+    ] = 0
 
 
 class MetricsView(Struct, frozen=True, kw_only=True):

@@ -192,12 +192,14 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     page = found[: query.limit]
     cursor = _encode_cursor(page[-1].submit_index) if len(found) > len(page) else None
     facts, now = views.facts_of(call.services.observed()), call.now
-    waiting = call.services.waiting
+    waiting, level = call.services.waiting, call.services.state().level
     parts: list[bytes] = []
     for start in range(0, len(page), JOBS_PER_TURN):
         some = page[start : start + JOBS_PER_TURN]
         bodies = [
-            views.job_view(job, facts, await newest_of(call, job, one_of_many=True), now, waiting)
+            views.job_view(
+                job, facts, await newest_of(call, job, one_of_many=True), now, waiting, level
+            )
             for job in some
         ]
         parts.append(msgspec.json.encode(bodies)[1:-1])
@@ -220,7 +222,9 @@ async def _job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
     facts, newest = views.facts_of(call.services.observed()), await newest_of(call, job)
-    view = views.job_view(job, facts, newest, call.now, call.services.waiting)
+    view = views.job_view(
+        job, facts, newest, call.now, call.services.waiting, call.services.state().level
+    )
     response = json_response(view, status=status)
     response.headers.update(replayed(outcome))
     return response
