@@ -1,11 +1,11 @@
 """Who may be a peer: proof of the cluster key, tags on frames, and what a node's links require.
 
-The handshake (`frames.py`) has both sides show fresh numbers; from the key and everything that was
-said, both derive four secrets with HKDF (RFC 5869): a proof for each role and a tag key for each
-direction. A proof therefore holds for one conversation, one role and one pair of processes only:
-nothing of it can be replayed, reflected or carried to another link. Where TLS does not protect the
-connection, each later frame carries a tag over its place in the stream, so that who only waits for
-the handshake to pass can neither add, change, drop, repeat nor reorder frames.
+In the handshake (`frames.py`) both sides send fresh nonces. From the key and the transcript, both
+derive four secrets with HKDF (RFC 5869): a proof for each role and a tag key for each direction. A
+proof is therefore valid for only one handshake, one role and one pair of processes: it cannot be
+replayed, reflected or moved to another link. If TLS does not protect the connection, each later
+frame carries a tag that covers its position in the stream, so an attacker who waits for the
+handshake to finish cannot add, change, drop, repeat or reorder frames.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SEQUENCE: Final = struct.Struct(">Q")
 
 
 class LinkSecrets(Struct, frozen=True):
-    """What both ends of one connection derive; all are empty where no key is in use."""
+    """The secrets that both ends of a connection derive; all are empty if no key is in use."""
 
     acceptor_proof: bytes = b""
     dialer_proof: bytes = b""
@@ -46,7 +46,7 @@ NO_SECRETS: Final = LinkSecrets()
 
 
 def derive_secrets(key: bytes, transcript: bytes) -> LinkSecrets:
-    """HKDF-SHA-256 of the cluster key, salted with all that both sides said."""
+    """HKDF-SHA-256 of the cluster key, salted with the handshake transcript."""
     salt = hashlib.sha256(transcript).digest()
     extracted = hmac.digest(salt, key, "sha256")
     return LinkSecrets(
@@ -93,16 +93,16 @@ class LinkSecurity(Struct, frozen=True, kw_only=True):
 
     @property
     def tags_frames(self) -> bool:
-        """TLS protects every byte by itself."""
+        """Whether frames need tags. With TLS they do not: it already protects every byte."""
         return bool(self.keys) and self.tls is None
 
     def as_acceptor(self, transcript: bytes) -> LinkSecrets:
-        """Secrets of the key in use: the first."""
+        """The secrets derived from the active key, which is the first one."""
         keys = self.keys.all
         return derive_secrets(keys[0], transcript) if keys else NO_SECRETS
 
     def as_dialer(self, transcript: bytes, proof: bytes) -> LinkSecrets | None:
-        """Secrets of that accepted key with which the acceptor proved itself; None if it did not."""
+        """The secrets of whichever accepted key matches the acceptor's proof; None if none does."""
         if not self.keys:
             return NO_SECRETS if not proof else None
         found = None
@@ -114,7 +114,7 @@ class LinkSecurity(Struct, frozen=True, kw_only=True):
 
 
 def same(one: bytes, other: bytes) -> bool:
-    """Equality that takes the same time wherever the two differ."""
+    """Compare in constant time."""
     return hmac.compare_digest(one, other)
 
 
@@ -127,11 +127,11 @@ def load_link_security(
     tls_key: Path | None = None,
     tls_ca: Path | None = None,
 ) -> LinkSecurity:
-    """What the given files make of this node's links; no file at all: `LinkSecurity()`.
+    """Load this node's link security from the given files; without any, return `LinkSecurity()`.
 
     Raises:
-        ConfigError: a file is missing, unusable, open to others or not for this node, or of
-            certificate, key and CA only some are given.
+        ConfigError: a file is missing, unusable, accessible to other users or not for this node, or
+            only some of certificate, key and CA are given.
     """
     keys = load_cluster_keys(cluster_key_file) if cluster_key_file else ClusterKeys()
     files = {"tls_cert": tls_cert, "tls_key": tls_key, "tls_ca": tls_ca}

@@ -1,4 +1,4 @@
-"""Where PySyncObj comes from: wheels of DistroML have it with them, a checkout takes the installed one."""
+"""Where PySyncObj comes from: DistroML's wheels bundle it, a checkout uses the installed one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BUNDLED: Final = Path(__file__).parent / "bundled"
 
 @contextmanager
 def bundled_first() -> Iterator[None]:
-    """Imports within look there first; those of the user's code do not."""
+    """Prefer the bundled copy for imports inside this block; the user's imports are unaffected."""
     if not BUNDLED.is_dir():
         yield
         return

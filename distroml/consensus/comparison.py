@@ -1,8 +1,9 @@
-"""Whether all nodes have made the same state of the same log.
+"""Checks that all nodes derive the same state from the same log.
 
-They are meant to, whatever their versions. Now and then each makes a digest of its state, after the same entry as the
-others, and says so in its reports. A difference is a defect that no node can mend: it is told and does not go away by
-itself. Which entries those are follows from the times in the log, so nobody has to agree on them.
+They must, whatever their versions. Each node periodically computes a digest of its state, after the
+same entry as the others, and includes it in its reports. A mismatch is a bug that no node can
+repair: it is reported and does not go away by itself. The timestamps in the log determine which
+entries are used, so this needs no coordination.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Mapping
 from typing import Final
 
 EVERY_S: Final = 30.0
-"""Nodes compare their states once in each such span of the log's time. A digest of many jobs takes a second."""
+"""Interval between comparisons, by the log's timestamps. A digest of many jobs takes a second."""
 _KEPT: Final = 8
 """Number of own digests that are kept, for nodes that apply the log later."""
 
@@ -20,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 class Comparison:
-    """One node's digests, and what it has heard of those of others."""
+    """This node's digests, and those that other nodes have reported."""
 
     def __init__(self) -> None:
         self._span = 0
@@ -35,11 +36,12 @@ class Comparison:
 
     @property
     def newest(self) -> tuple[int, str]:
-        """What to tell others: an index of the log and the digest of the state there; (0, "") before the first."""
+        """The newest log index and state digest to report; (0, "") before the first."""
         return next(reversed(self._own.items()), (0, ""))
 
     def due(self, at: float) -> bool:
-        """Whether all nodes compare their states after the entry with this time. Ask for each entry, in order."""
+        """Whether all nodes compare their states after the entry with this timestamp. Call it for
+        each entry, in order."""
         span = int(at // EVERY_S)
         if span <= self._span:
             return False
@@ -61,7 +63,7 @@ class Comparison:
             self._compare(node)
 
     def keep(self, nodes: Mapping[str, object]) -> None:
-        """Forget the nodes that are not among these."""
+        """Forget all nodes except these."""
         for name in self._heard.keys() - nodes.keys():
             del self._heard[name]
             self._differing.pop(name, None)
@@ -70,7 +72,7 @@ class Comparison:
         index, sha256 = self._heard[node]
         ours = self._own.get(index)
         if ours == sha256:
-            self._differing.pop(node, None)  # it has taken a snapshot since
+            self._differing.pop(node, None)  # a snapshot has replaced its state since
         elif ours is not None:
             if node not in self._differing:
                 _log.error(

@@ -2,7 +2,8 @@
 
 A connection carries frames one way only: from the node that dialed to the node that accepted. The
 other way carries the handshake's answer and, above all, EOF: a killed peer is noticed at once.
-`peers.py` owns policy (whom to dial, which connection counts); here is only the conversation.
+`peers.py` owns policy (whom to dial, which connection counts); this module only speaks the
+protocol.
 """
 
 from __future__ import annotations
@@ -68,11 +69,13 @@ _TOLD: Final = {
     "too_old": "the cluster is at a level that this version does not know: upgrade this node",
     "tampered": "a frame did not arrive as this node sent it",
 }
-"""What a peer's reason for refusing this node means. Reasons of strangers are only shown in quotes."""
+"""Explanations of the reasons for which a peer refuses this node. Unknown reasons are only
+quoted."""
 
 
 _TOLD_AT_LENGTH: Final = {"too_old": "the cluster was upgraded: upgrade this node, too"}
-"""Reasons that are sent as a sentence, because the peer's version does not know their names. It shows 64 characters."""
+"""Reasons that are sent as a sentence, because the peer's version does not know their names. Such a
+peer displays only 64 characters."""
 
 
 class Owner(Protocol):
@@ -148,7 +151,7 @@ class _Connection(asyncio.Protocol):
         try:
             plain = tls.receive(data)
         finally:
-            # Also the alert that tells the other side what was wrong.
+            # This includes the TLS alert that tells the other side what was wrong.
             if not self.closing and (answer := tls.outgoing()):
                 cast(asyncio.Transport, self.transport).write(answer)
         if tls.secured and not was_secured:
@@ -179,12 +182,12 @@ class _Connection(asyncio.Protocol):
 
     @property
     def known_as(self) -> str:
-        """Name of the peer; empty where only the other end itself has claimed it."""
+        """Name of the peer; empty if the name is only the other end's unverified claim."""
         return self.peer
 
     @property
     def other(self) -> str:
-        """The other end as people know it."""
+        """The other end, described for log messages."""
         name = self.known_as
         return f"peer {name}" if name else f"{self._certified()} at {self._address()}"
 
@@ -202,7 +205,7 @@ class _Connection(asyncio.Protocol):
         return f"{name[0]}:{name[1]}" if name else "an unknown address"
 
     def write(self, channel: int, body: bytes) -> None:
-        """Send one frame, with what protects this connection."""
+        """Send one frame, encrypted or tagged as this connection requires."""
         transport = self.transport
         if transport is None or transport.is_closing():
             return
@@ -349,7 +352,8 @@ class Inbound(_Connection):
 
     @property
     def known_as(self) -> str:
-        # Anybody can say that he is a learner of some name: names without end would be kept and logged.
+        # Anyone can claim to be a learner of any name, so unverified names would be stored and
+        # logged without bound.
         unproved = self.hello is None or (self.hello.learner_at and not self.established)
         return "" if unproved else self.peer
 
@@ -420,7 +424,8 @@ def _about(reason: str, hello: Hello) -> str:
 
 
 def tune_socket(sock: socket.socket | None, limits: LinkLimits) -> None:
-    """No Nagle delay; and a dead host is noticed within the idle timeout where the OS can."""
+    """Disable Nagle's algorithm and, if the OS supports it, detect a dead host within the idle
+    timeout."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
-"""One write(2) moves at most about 2 GiB; smaller slices keep a failing disk's answer prompt."""
+"""One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
 
 
 class Disk(Protocol):

@@ -1,4 +1,5 @@
-"""Elections: pre-votes, loyalty to a live leader, votes that count once, leadership on request.
+"""Elections: pre-votes, leader stickiness ("loyalty"), counting each vote once, leadership
+transfer.
 
 Replaces how the library starts an election and what it lets through to its vote handling; granting
 a vote and counting to a majority stay the library's.
@@ -13,8 +14,9 @@ from distroml.consensus.messages import PreVote, RequestVote, TimeoutNow, VoteGr
 from distroml.consensus.raft_log import FIRST_INDEX
 
 _STICKY_SHARE: Final = 0.9
-"""Share of the minimum election timeout for which a voter stays loyal to the leader it heard; below
-1, so that the first follower whose timeout ends is not refused by one that heard a little later."""
+"""Fraction of the minimum election timeout for which a voter stays loyal after hearing the leader.
+It is below 1 so that the first follower to time out is not refused by one that heard the leader
+slightly later."""
 
 
 class Elections(LibraryFields):
@@ -24,14 +26,15 @@ class Elections(LibraryFields):
     pre_vote_term: int | None
     """The term for which a round of pre-votes is under way."""
     pre_vote_rounds: int
-    """How often this node has asked; each time it had heard no leader for an election timeout."""
+    """Pre-vote rounds started by this node, each after hearing no leader for an election
+    timeout."""
     pre_vote_at: float
     supporters: set[str]
     """Voters that granted the current pre-vote or vote, this node included."""
     founders: dict[str, int]
     """Voters that granted the last pre-vote, with the nonce of their blank directory: they would found the cluster."""
     knowing: set[str]
-    """Voters with a proven directory that have answered this node's questions."""
+    """Voters with a proven directory that have answered this node's vote requests."""
 
     def _majority(self, count: int) -> bool:
         return count > len(self.voters) // 2
@@ -47,7 +50,8 @@ class Elections(LibraryFields):
         return not self.learner and (self.log.proven or self.log.blank)
 
     def _founding(self) -> bool:
-        """Whether an election here could only found the cluster, which takes all voters: this node knows nothing yet."""
+        """Whether this node has no history yet, so that its election could only found the cluster,
+        which needs all voters."""
         return self.log.blank and not self.log.proven
 
     def _enough(self) -> bool:
@@ -57,15 +61,16 @@ class Elections(LibraryFields):
         return self._majority(supporters)
 
     def _counts(self, node: Any, unproven: int) -> bool:
-        """Whether a voter with such a directory counts in this node's election. To found the cluster, only voters count
-        whose directory is new; later, only those that have forgotten nothing.
-        """
+        """Whether a voter with such a directory counts in this node's election. To found the
+        cluster, only voters with a new directory count; afterwards, only those that have lost no
+        state."""
         if self._founding():
             return unproven != 0
         return unproven in (0, self.founder_nonce(node.id))
 
     def awaited(self) -> str:
-        """What has to happen before this voter may take part in elections; empty where it may."""
+        """What has to happen before this voter may take part in elections; empty if it
+        already may."""
         if not self.unproven:
             return ""
         if self.leader_node is not None or not self.log.blank:
@@ -82,7 +87,7 @@ class Elections(LibraryFields):
     def seek_election(self) -> None:
         if self.peers and self.now - self.heard_leader_at > self.settings.election_max_s:
             self.leader_node = (
-                None  # earlier it may only be late, and nobody has asked for votes yet
+                None  # not sooner: the leader may just be late, and no election has begun
             )
         if not self._may_campaign():
             return
@@ -123,17 +128,18 @@ class Elections(LibraryFields):
         return self._majority(answered + 1)
 
     def _refuses_as_forgetful(self, question: PreVote | RequestVote) -> bool:
-        """Whether this voter refuses because it may have forgotten a vote. With an emptied directory it only helps to
-        found a cluster, or a candidate that knows that this very directory took part in the founding.
-        """
+        """Whether this voter refuses because it may have forgotten a vote. With an empty directory
+        it votes only to found a cluster, or for a candidate that knows that this same directory
+        took part in the founding."""
         if self.log.proven or (question.founded and question.founded == self.log.nonce):
             return False
         blank_candidate = question.last_index == FIRST_INDEX and question.last_term == 0
         return not (self.log.blank and blank_candidate)
 
     def _yields_to_me(self, node: Any, question: PreVote) -> bool:
-        """Of two voters with equal logs that ask each other in the same moment, the first by name
-        goes on; if both did, they would split the votes and wait for a whole election timeout."""
+        """Break the tie when two voters with equal logs ask each other at the same time: the first
+        by name proceeds. If both did, they would split the vote and wait a whole election timeout.
+        """
         return (
             self.pre_vote_term == question.term
             and self.now - self.pre_vote_at < self.settings.pre_vote_retry_s / 2
@@ -156,7 +162,8 @@ class Elections(LibraryFields):
             and not self._yields_to_me(node, question)
         )
         if granted:
-            # Let this one have its election before we seek our own: two at once split the votes.
+            # Let this candidate finish its election before we start our own: two at once split the
+            # votes.
             soonest = self.now + self.retry_s()
             self.election_deadline = max(self.election_deadline, soonest)
         # Hazard L4: a refusal carries our term, else a candidate behind in terms never catches up.
@@ -215,8 +222,8 @@ class Elections(LibraryFields):
             self.supporters.add(node.id)
             self.receive_in_library(node, {"type": "response_vote", "term": vote.term})
         elif vote.unproven == self.founders.get(node.id):
-            # The same directory as in the pre-votes: so all were blank at once, between the two rounds. Once it asks
-            # for pre-votes anew, the founders of this round are forgotten.
+            # The directory is the same as in the pre-vote, so all were blank at once between the
+            # two rounds. A new pre-vote round discards this round's founders.
             self.supporters.add(node.id)
             if self._enough():
                 self.become_leader()

@@ -1,7 +1,7 @@
 """The follower's side of replication: appends, snapshots, and what is acknowledged.
 
-Replaces the library's handling of `append_entries`. Nothing is acknowledged or committed that the
-very message at hand has not verified against the leader's log.
+Replaces the library's handling of `append_entries`. Nothing is acknowledged or committed unless the
+current message has verified it against the leader's log.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Following(LibraryFields):
     pre_vote_term: int | None
     incoming: IncomingSnapshot
     compact_from: int
-    """Applied index at the last snapshot, taken or received or tried."""
+    """Applied index when a snapshot was last taken, received or attempted."""
 
     def _follow(self, node: Any, term: int) -> None:
         """Follow ``node``, the legitimate leader of ``term``."""
@@ -40,7 +40,8 @@ class Following(LibraryFields):
         self.election_deadline = self.now + self.election_timeout_s()
 
     def answer_to_heartbeat(self, node: Any, message: Append) -> AppendReply | None:
-        """What to answer to an append that would change nothing here; None where it might."""
+        """The reply to an append that would change nothing here; None if it might change
+        something."""
         log = self.log
         nothing_new = (
             not message.entries
@@ -58,9 +59,9 @@ class Following(LibraryFields):
         return AppendReply(message.term, True, message.prev_index + 1)
 
     def on_append(self, node: Any, message: Append) -> None:
-        # Hazard S6: the library truncates behind the previous entry even where the new entries match,
+        # Hazard S6: the library truncates after the previous entry even if the new entries match,
         # and commits up to its own log end. Here only a real conflict truncates, and nothing beyond
-        # the last entry that this very message verified is acknowledged or committed (Raft, 5.3).
+        # the last entry that this message verified is acknowledged or committed (Raft, 5.3).
         if message.term < self.term:
             self._answer(node, False, self.log.last_index + 1)
             return
@@ -69,7 +70,7 @@ class Following(LibraryFields):
         entries = message.entries
         verified = message.prev_index
         if verified < anchor:
-            # All up to the anchor is committed, hence equal to what the leader has there.
+            # Everything up to the anchor is committed, so it matches the leader's log.
             entries = entries[anchor - verified :]
             verified = anchor
         elif log.term_at(verified) != message.prev_term:
@@ -94,12 +95,13 @@ class Following(LibraryFields):
         self.emit(node, AppendReply(self.term, accepted, next_index, self.unproven))
 
     def _shown_proven(self, message: Append) -> bool:
-        """Whether the log holds a proof of this very directory. `proofs` says why these two prove it."""
+        """Whether the log holds a proof of this directory. `proofs` explains why either kind is
+        enough."""
         log, commit = self.log, message.commit_index
         if self.founder_nonce(self.name) == log.nonce:
             return True
         if log.term_at(commit) != message.term:
-            return False  # else the leader itself sent that entry, and compared all below it
+            return False  # if it matches, this leader sent that entry and verified all before it
         committed = log.entries[1 : commit - log.anchor_index + 1]
         return any(nonces_in(entry[0]).get(self.name) == log.nonce for entry in committed)
 

@@ -1,11 +1,11 @@
-"""What two nodes say on a connection: addresses, frames and the handshake. Pure.
+"""The wire protocol between nodes: addresses, frames and the handshake. Pure.
 
 A frame is a 4-byte big-endian body length, one channel byte, and the body; where a cluster key
 protects the link, a tag follows (`authentication.py`). Channel 0 belongs to the link itself and
 carries the handshake and pings; the others belong to whoever subscribed.
 
-The handshake has three messages, so that both sides can prove a shared secret over fresh numbers of
-both: dialer `Hello` → acceptor `Welcome` (with its proof) → dialer `Confirm` (with its own).
+The handshake has three messages, so that both sides can prove knowledge of a shared secret over
+both nonces: dialer `Hello` → acceptor `Welcome` (with its proof) → dialer `Confirm` (with its own).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _HELLO_OF_2: Final = 11
 _WELCOME_OF_2: Final = 6
 
 _AGREED_ON_LESS: Final = b"\0agreed\0"
-"""At the end of a nonce from an acceptor that speaks a newer version than was agreed on."""
+"""Suffix of the nonce if the acceptor supports a newer version than the negotiated one."""
 
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 Nonce = Annotated[bytes, msgspec.Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -58,7 +58,7 @@ class Channel(enum.IntEnum):
 
 
 class Lane(enum.IntEnum):
-    """One TCP connection per lane and direction: bulk can not stand in the way of Raft."""
+    """One TCP connection per lane and direction: bulk traffic cannot delay Raft."""
 
     CONTROL = 0
     BULK = 1
@@ -115,25 +115,29 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     backoff_min_s: float = 0.05
     backoff_max_s: float = 1.0
     ping_s: float = 1.0
-    """A connection on which nothing was sent for this long carries a ping; no two such times pass in silence."""
+    """A ping is sent after this long without traffic, so a connection is never silent for twice as
+    long."""
     idle_timeout_s: float = 5.0
     """Silence after which a connection counts as dead, whatever TCP believes."""
     frame_timeout_s: float = 30.0
-    """In which a whole frame must arrive; trickling bytes alone are no sign of life."""
+    """Time within which a whole frame must arrive; a trickle of bytes does not count as a sign of
+    life."""
     pending_handshakes: int = 1024
     """Accepted connections that have not yet said who they are. All learners may dial at once, on both lanes."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     version: Counter
-    """The oldest that the dialer speaks; one that speaks a single version says only this."""
+    """The oldest version that the dialer supports; a dialer with a single version sends
+    only this."""
     cluster_id: Text
     name: Text
     target: Text
-    """Whom the dialer believes to have reached."""
+    """The node that the dialer expects to have reached."""
     incarnation: Counter
     epoch: Counter
-    """Grows with each connection that this process dials, so that an older one can be told."""
+    """Increases with each connection that this process dials, so that stale ones can be
+    recognized."""
     lane: Lane
     nonce: Nonce
     learner_at: Text | None = None
@@ -141,14 +145,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     voters: DigestBytes = b""
     """A voter's `voters_digest`; empty from a learner, which need not know them all."""
     newest: Counter = 0
-    """The newest version that the dialer speaks. This and what follows is since version 3."""
+    """The newest version that the dialer speaks. This field and the following were added in version
+    3."""
     level: Counter = levels.FIRST
     """The newest level that it knows (`distroml.levels`)."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     version: Counter
-    """The one that both speak from here on."""
+    """The negotiated version."""
     name: Text
     incarnation: Counter
     nonce: Nonce
@@ -223,10 +228,10 @@ class FrameReader:
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Cuts each (channel, body) completed by `data` when it is asked for.
+        """Lazily yield each (channel, body) that `data` completes.
 
-        What follows a handshake message in the same bytes is thus read by the rules that the
-        message has set. Raises BadFrame for an oversize frame and for one whose tag is wrong.
+        Bytes that follow a handshake message in the same `data` are thus parsed under the rules
+        that the message established. Raises BadFrame for an oversize frame or a wrong tag.
         """
         buffer = self._buffer
         buffer += data
@@ -255,7 +260,8 @@ class FrameReader:
 
 
 def transcript(hello: Hello, welcome: Welcome) -> bytes:
-    """What both sides prove knowledge over: every field that both know, the acceptor's proof excepted."""
+    """The bytes that both proofs cover: every field known to both sides, except the acceptor's
+    proof."""
     unproved = msgspec.structs.replace(welcome, proof=b"")
     if welcome.version > 2:
         return msgspec.msgpack.encode((hello, unproved))
@@ -264,7 +270,7 @@ def transcript(hello: Hello, welcome: Welcome) -> bytes:
 
 
 def voters_digest(voters: Iterable[str]) -> bytes:
-    """The same on all nodes that were given the same voters, and on no other."""
+    """A digest that is equal exactly on nodes configured with the same voters."""
     return hashlib.sha256(msgspec.msgpack.encode(sorted(voters))).digest()
 
 
@@ -275,14 +281,16 @@ def agreed_version(hello: Hello) -> int | None:
 
 
 def fresh_nonce(version: int) -> bytes:
-    """An acceptor's nonce. It is proven in all versions, so it also says where a newer one was not agreed on."""
+    """Make an acceptor's nonce. Every version authenticates the nonce, so it also carries the
+    downgrade marker."""
     if version == NEWEST_VERSION:
         return secrets.token_bytes(NONCE_BYTES)
     return secrets.token_bytes(NONCE_BYTES - len(_AGREED_ON_LESS)) + _AGREED_ON_LESS
 
 
 def proved(message: _Greeting) -> _Greeting:
-    """The message without what version 2 does not prove, where that was agreed on."""
+    """The message, minus the fields that version 2 does not authenticate if that version was
+    negotiated."""
     version = agreed_version(message) if isinstance(message, Hello) else message.version
     if version is None or version > 2:
         return message
@@ -290,7 +298,8 @@ def proved(message: _Greeting) -> _Greeting:
 
 
 def about_versions(hello: Hello) -> str:
-    """What a dialer without a common version is told. Short: version 2 shows 64 characters of it."""
+    """The refusal for a dialer with no common version. Kept short: version 2 displays only 64
+    characters."""
     whom = "that" if hello.version > NEWEST_VERSION else "this"
     return f"it speaks protocol {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade {whom} node"
 
@@ -304,9 +313,10 @@ def hello_refusal(
     voters: bytes,
     level: int = levels.FIRST,
 ) -> str | None:
-    """Why a dialer is not let in, as a counter's name, or None.
+    """Why a dialer is refused, as a counter's name, or None.
 
-    `peers`: who may dial, learners aside. `voters`: as in this node's own hello. `level`: that of the cluster.
+    `peers`: who may dial, learners aside. `voters`: as in this node's own hello. `level`: the
+    cluster's level.
     """
     if agreed_version(hello) is None:
         return "version"
@@ -324,11 +334,12 @@ def hello_refusal(
 
 
 def welcome_refusal(welcome: Welcome, *, expected: str, level: int = levels.FIRST) -> str | None:
-    """Why a dialer does not stay, as a counter's name, or None. `level`: that of the cluster."""
+    """Why the dialer rejects a welcome, as a counter's name, or None. `level` is the cluster's
+    level."""
     if not OLDEST_VERSION <= welcome.version <= NEWEST_VERSION:
         return "version"
     if welcome.version < NEWEST_VERSION and welcome.nonce.endswith(_AGREED_ON_LESS):
-        return "tampered"  # it speaks the newest, too: someone else changed this node's hello
+        return "tampered"  # both support the newest version, so our hello was altered in transit
     if welcome.name != expected:
         return "wrong_target"
     return "too_old" if welcome.level < level else None

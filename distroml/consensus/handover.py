@@ -1,7 +1,8 @@
-"""Leadership handed over on request (Raft dissertation, 3.10), asked for at any node.
+"""Leadership transfer (Raft dissertation, 3.10), which any node can request.
 
-The asking node repeats its request to whoever leads until it sees another leader or runs out of time. The leader itself
-gives a successor up that does not take over (`raft_core.TRANSFER_LIMIT_S`), so nobody has to take a request back.
+The asking node repeats its request to whoever leads until it sees another leader or runs out of
+time. The leader itself gives up on a successor that does not take over
+(`raft_core.TRANSFER_LIMIT_S`), so requests never need to be cancelled.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Handover:
         try:
             possible = core.handing_over or core.transfer(target) is not None
         except NotLeader:
-            possible = True  # it has just changed, which the caller is about to see
+            possible = True  # the leader has just changed, as the caller will see
         if not begun.done():
             begun.set_result(possible)
 

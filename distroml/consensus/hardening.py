@@ -81,7 +81,7 @@ logger = logging.getLogger(__name__)
 APPLY_PER_TURN: Final = 1_024
 """Entries applied in one turn, at most, so that a long replay does not stop the event loop."""
 _COMPACT_AT_LEAST: Final = 256
-"""Applied entries that make a snapshot worth its while even where the log is full of bytes."""
+"""Minimum number of applied entries between snapshots, even if the log is over its byte limit."""
 
 
 class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type: ignore[misc]
@@ -152,11 +152,11 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         if snapshot is not None:
             machine.restore(snapshot.index, snapshot.blob)
             self.applied_index = self.commit_index = snapshot.index
-        # Asking for pre-votes soon disturbs nobody, and a cluster that starts has nothing to wait for.
+        # An early pre-vote disturbs nobody, and a starting cluster has no reason to wait.
         self.election_deadline = now + (self.retry_s() if self.others else 0.0)
         self.compact_from = self.applied_index
         if not self.learner and not self.log.proven and not self.log.nonce:
-            self.log.set_nonce(1 + rng.getrandbits(61))  # durable before this node says anything
+            self.log.set_nonce(1 + rng.getrandbits(61))  # durable before this node sends anything
 
     # ------------------------------------------------------------------ inputs
 
@@ -166,7 +166,8 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         ambient.rng = self.rng
 
     def receive(self, peer: str, message: Message) -> None:
-        # Hazards S8, X2: only the other voters are heard at all, and learners where they acknowledge.
+        # Hazards S8, X2: accept messages only from other voters, and only acknowledgements from
+        # learners.
         handlers = self._HANDLERS
         if peer in self.learners:
             handlers = self._HANDLERS_OF_LEARNERS
@@ -193,14 +194,15 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
             return
         self.connected.discard(node)
         if self.role != LEADER and node == self.leader_node:
-            # A broken connection is a strong hint that the leader died. Only a pre-vote is hastened
-            # by it, which others still refuse while they hear the leader.
+            # A broken connection is a strong hint that the leader died. It only triggers an earlier
+            # pre-vote, which others still refuse while they hear the leader.
             self.heard_leader_at = float("-inf")
             soon = self.now + self.rng.uniform(0, self.settings.link_loss_election_s)
             self.election_deadline = min(self.election_deadline, soon)
 
     def _set_learner(self, name: str, up: bool) -> None:
-        """A learner exists for as long as its connection does: whatever it is sent starts anew with that."""
+        """Add or remove a learner. It exists only while connected, so replication restarts with
+        each connection."""
         if self.learner:
             return  # learners follow voters only
         known = self.learners.pop(name, None)
@@ -229,7 +231,7 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         if self.role == LEADER:
             super()._onTick(timeToWait)
             return
-        # All that the library's tick would do for anyone but a leader, once it can not campaign.
+        # With campaigning removed, this is all that the library's tick does on a non-leader.
         self._SyncObj__applyLogEntries()
         self._checkCommandsToApply()
         self._SyncObj__tryLogCompaction()
@@ -269,8 +271,9 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
             self.submissions.insert(0, entry)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        # Hazards S10, L2: the index moves on whatever apply does, and an entry that raises is an
-        # empty entry on every node alike. What is not alike on all, such as no memory, stops us.
+        # Hazards S10, L2: the index advances whatever apply does, so an entry that raises is a
+        # no-op on every node. A node-specific failure, such as running out of memory, stops this
+        # node instead.
         if self.commit_index == self.applied_index:
             return False
         end = min(self.commit_index, self.applied_index + APPLY_PER_TURN)
@@ -303,8 +306,9 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
     def compact(self) -> None:
         """Takes a snapshot of the applied state now and trims the log behind it.
 
-        Where the machine cannot give one, the log goes on growing and the next try comes as many
-        entries later as compactions are apart."""
+        If the state machine cannot produce one, the log keeps growing and the next attempt comes
+        one compaction interval later.
+        """
         self.compact_from = self.applied_index
         term = self.log.term_at(self.applied_index)
         assert term is not None, "the last applied entry is in the log or is its anchor"
@@ -320,7 +324,8 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         self.log.compact(self.snapshot, max(self.log.anchor_index, self._trim_to()))
 
     def _trim_to(self) -> int:
-        """The last index that followers need no more; all that is applied where the log is too big."""
+        """The last index that followers no longer need, or the applied index if the log is
+        too big."""
         if self.log.payload_bytes >= self.settings.compaction_bytes:
             return self.applied_index
         trailing = self.applied_index - self.settings.trailing_entries

@@ -1,7 +1,8 @@
-"""Which checkpoints of a job must not go, whatever a policy or a client says. Pure.
+"""Which checkpoints of a job must not be deleted, whatever a policy or a client says. Pure.
 
-Used by the handlers, which are the last to judge, and by ``runtime.coordinator.retention``, which decides. A checkpoint is
-indispensable where a restart of the run, the files of another one, or a job that begins with it depends on it.
+Used by the handlers, which make the final check, and by ``runtime.coordinator.retention``, which
+decides. A checkpoint is indispensable if a restart of the run, the files of another checkpoint, or
+a job that starts from it depends on it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from distroml.model import Checkpoint, Job
 def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
     """Steps of the job's checkpoints that must stay, each with the reason.
 
-    Those that only another checkpoint refers to are not among them: ``leaving`` lets them go together with it.
+    Checkpoints that are only referenced by another one are not included: ``leaving`` can delete
+    both together.
     """
     found: dict[int, str] = {}
     directories = {one.directory: one.step for one in job.checkpoints}
@@ -38,7 +40,8 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
 
 
 def leaving(checkpoints: Sequence[Checkpoint], steps: Collection[int]) -> tuple[Checkpoint, ...]:
-    """Those of ``steps`` that may be deleted together. What a checkpoint that stays refers to stays as well, and so on."""
+    """The ``steps`` that may be deleted together. Anything that a kept checkpoint refers to is
+    kept, transitively."""
     going = [one for one in checkpoints if one.step in steps]
     while True:
         names = {one.directory for one in going}

@@ -1,4 +1,4 @@
-"""The learners that a node's links know, beside the peers of its settings.
+"""The learners known to a node's links, in addition to its configured peers.
 
 A learner says in its hello where it listens; it is then dialed like any peer. It is forgotten once it has been away
 for long, so the table stays small. Names are unique: a second living node of one name is refused.
@@ -48,7 +48,7 @@ class LearnerTable:
         return None
 
     def enter(self, hello: Hello, now: float) -> bool:
-        """Takes a learner in that has proved itself; True if it must be dialed anew."""
+        """Add an authenticated learner; True if it must be dialed again."""
         address = Address.parse(hello.learner_at or "")
         changed = self._addresses.get(hello.name) != address
         self._addresses[hello.name] = address

@@ -25,11 +25,12 @@ with bundled_first():
     from pysyncobj.transport import Transport
 
 LIBRARY_SHA256: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
-"""Of pysyncobj/syncobj.py in version 0.3.17."""
+"""SHA-256 of pysyncobj/syncobj.py in version 0.3.17."""
 
 
 def check_library(path: Path | None = None) -> None:
-    """Raises UnsafeLibrary unless the installed library is the very source whose hazards are closed."""
+    """Raises UnsafeLibrary unless the installed library is exactly the source that `hardening` was
+    written for."""
     source = Path(path or syncobj.__file__)
     found = hashlib.sha256(source.read_bytes()).hexdigest()
     if found != LIBRARY_SHA256:
@@ -77,8 +78,9 @@ def adopt_library() -> None:
 
 
 class Peer(Node):  # type: ignore[misc]
-    """A voter or learner. It equals itself only, and its name is a plain attribute: both are asked for
-    several times per message. What is sent to all goes out in the order of `others`, never in a set's."""
+    """A voter or learner. It compares by identity and its name is a plain attribute, because both
+    are used several times per message. Broadcasts follow the order of `others`, never that of a
+    set."""
 
     id = ""
     __eq__ = object.__eq__
@@ -86,11 +88,11 @@ class Peer(Node):  # type: ignore[misc]
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        object.__setattr__(self, "id", name)  # the library's own makes it a property
+        object.__setattr__(self, "id", name)  # the library's class makes it a property
 
 
 class Journal(RaftLog):
-    """The names under which the library knows a journal."""
+    """Adapts our log to the library's journal interface."""
 
     def __getitem__(self, key: Any) -> Any:
         return self.entries[key]

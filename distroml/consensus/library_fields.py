@@ -26,7 +26,7 @@ def _field(name: str) -> Any:
     def write(self: Any, value: Any) -> None:
         setattr(self, mangled, value)
 
-    # Read some fifty times a turn, so without a frame of Python each.
+    # Read about fifty times per turn; attrgetter avoids a Python call each time.
     return property(operator.attrgetter(mangled), write)
 
 
@@ -50,7 +50,7 @@ class LibraryFields:
     peers: set[Any] = _field("otherNodes")
     connected: set[Any] = _field("connectedNodes")
 
-    # Ours, shared by the parts that `hardening.HardenedRaft` is made of.
+    # Our own fields, shared by the parts that `hardening.HardenedRaft` is made of.
     name: str
     voters: tuple[str, ...]
     settings: RaftSettings
@@ -79,13 +79,16 @@ class LibraryFields:
 
     @property
     def unproven(self) -> int:
-        """What this node adds to its answers: the nonce of its directory, 0 where that is proven or never votes."""
+        """The directory nonce that this node adds to its replies; 0 if it is proven or a
+        learner."""
         return 0 if self.learner or self.log.proven else self.log.nonce
 
     def founder_nonce(self, name: str) -> int:
         """The voter's nonce in the entry that founded the cluster; 0 where this log does not hold that entry.
 
-        It is the first entry of all: its leader had none. All other proofs follow a leader's own no-op."""
+        That is the very first entry, since the founding leader's log was empty. All other proofs
+        come after a leader's own no-op.
+        """
         entries = self.log.entries
         if len(entries) == 1 or entries[0][1] != FIRST_INDEX:
             return 0
@@ -96,7 +99,8 @@ class LibraryFields:
         return [*self.others, *self.learners.values()] if self.learners else self.others
 
     def adopt_term(self, term: int, vote: str | None) -> None:
-        """Durable before anything of this turn leaves: it is a record of the log."""
+        """Adopt a term. It is a log record, so it is durable before any message of this turn is
+        sent."""
         cast(Any, self)._SyncObj__setCurrentTerm(term, vote)
 
     def set_role(self, role: int) -> None:

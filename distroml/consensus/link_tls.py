@@ -18,7 +18,7 @@ from distroml.security.credentials import node_uri, read_private, read_public
 from distroml.text.decoding import saved_as
 
 MAX_TLS_HANDSHAKE_BYTES: Final = 64 * 1024
-"""Received before a peer has shown its certificate; chains of a few certificates are far below."""
+"""Limit on bytes received before a peer presents its certificate; ample for a chain of a few."""
 _READ_BYTES: Final = 64 * 1024
 
 _FAILURES: Final = {
@@ -66,7 +66,7 @@ class TlsEndpoint:
         self._heard_bytes = 0
 
     def receive(self, data: bytes) -> bytes:
-        """Takes bytes of the wire, goes on with the handshake, and returns what was decrypted."""
+        """Take bytes from the wire, continue the handshake, and return the decrypted data."""
         self._incoming.write(data)
         if not self.secured:
             self._heard_bytes += len(data)
@@ -107,7 +107,7 @@ class TlsEndpoint:
         return self.outgoing()
 
     def outgoing(self) -> bytes:
-        """What the handshake, or an alert, wants sent."""
+        """Pending handshake or alert bytes to send."""
         return self._outgoing.read()
 
     def peer_uris(self) -> frozenset[str]:
@@ -122,7 +122,7 @@ class TlsEndpoint:
         )
 
     def peer_names(self) -> str:
-        """The same for people; empty if there is none."""
+        """The peer's names, formatted for messages; empty if there are none."""
         return ", ".join(sorted(self.peer_uris()))
 
 
@@ -144,8 +144,9 @@ def load_link_tls(
     """Reads PEM files and tries them out: this node must be able to talk to itself.
 
     Raises:
-        ConfigError: a file is unusable, the key is open to others or of another certificate, or the
-            certificate is not of this CA, not valid now, or names another node.
+        ConfigError: a file is unusable, the key is accessible to other users or belongs to another
+            certificate, or the certificate is not signed by this CA, not valid now, or names
+            another node.
     """
     key = read_private(private_key, what="TLS key", field="tls_key")
     shown = read_public(certificate, what="TLS certificate", field="tls_cert")

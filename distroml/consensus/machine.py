@@ -1,8 +1,9 @@
 """The state machine: ``apply_entry(state, index, entry) -> Applied``, pure and total.
 
-Runs on every node for every committed entry, in order. It never raises for a command: what cannot be done is an
-``Outcome`` with an error, the same on every node, and leaves the jobs as they were. What a command does is up to its
-handler (``handlers``, one module per noun); here is what all commands have in common: each takes effect once.
+Runs on every node for every committed entry, in order. It never raises for a command: an impossible
+one gives an ``Outcome`` with an error, the same on every node, and leaves the jobs as they were.
+What a command does is up to its handler (``handlers``, one module per noun); this module has what
+all commands have in common: each takes effect once.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from distroml.model import Event
 
 
 class Applied(Struct, frozen=True):
-    """What one entry led to."""
+    """The result of applying one entry."""
 
     state: ClusterState
     outcome: Outcome
@@ -39,7 +40,7 @@ def apply_entry(state: ClusterState, index: int, entry: Entry) -> Applied:
     """Apply one decoded entry: at most once per (proposer, incarnation, sequence)."""
     state = replace(state, index=index)
     if not entry.proposer:
-        return _once(state, index, entry)  # the log's own first one, which nobody offers again
+        return _once(state, index, entry)  # the log's initial entry, which is never retried
     record = state.proposers.get(entry.proposer, ProposerRecord(entry.incarnation))
     if entry.incarnation < record.incarnation:
         outcome = Outcome(
@@ -111,7 +112,7 @@ def _replayed(state: ClusterState, command: c.AnyCommand) -> Outcome | None:
 def _keep_key(state: ClusterState, command: c.AnyCommand, outcome: Outcome) -> ClusterState:
     if not isinstance(command, c.Write) or command.key is None:
         return state
-    keys = state.keys.copy()  # with thousands, five times as fast as {**} once one was forgotten
+    keys = state.keys.copy()  # 5x as fast as {**} for thousands of keys after a deletion
     keys[command.key] = KeyRecord(command.request_sha256, outcome)
     while len(keys) > MAX_KEYS:
         del keys[next(iter(keys))]

@@ -33,7 +33,8 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
     last_index: Number
     last_term: Number
     founded: Number = 0
-    """The nonce of the asked voter's directory in the entry that founded the cluster; 0 where that is unknown."""
+    """The nonce of the asked voter's directory in the entry that founded the cluster; 0 if
+    unknown."""
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -43,7 +44,8 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     granted: bool
     current_term: Number
     unproven: Number = 0
-    """The nonce of a directory that is not proven (see `proofs`); 0 where it is. So in all answers."""
+    """The sender's directory nonce if it is unproven (see `proofs`), else 0. The same in all
+    replies."""
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -129,7 +131,7 @@ class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """Another voter asks the leader to hand leadership to `target`, or to whom it likes."""
+    """Another voter asks the leader to hand leadership to `target`, or to any voter."""
 
     target: str | None
 

@@ -1,9 +1,9 @@
 """The links between nodes: who is connected, and frames to and from subscribers.
 
 Each node dials every peer, once per lane, and sends only on connections it dialed; it receives on
-those it accepted. A peer is *connected* while its control lane stands both ways. Of several
-connections of one peer and lane the newest counts, so frames of an old one are never delivered.
-Everything is bounded: frames, queues, handshakes, reconnect attempts per second.
+those it accepted. A peer is *connected* while its control lane is up in both directions. Only the
+newest connection per peer and lane counts, so frames of an old one are never delivered. Everything
+is bounded: frames, queues, handshakes, reconnect attempts per second.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LinkHandler = Callable[[str, bool], None]
 
 
 class PeerLinks:
-    """All connections of one node. Methods are for the event loop that `start` ran in."""
+    """All connections of one node. Methods must be called in the event loop that `start` ran in."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class PeerLinks:
         return sorted(self._up)
 
     def addresses_here(self) -> list[str]:
-        """This node's own addresses at which peers are connected, the one with most of them first."""
+        """The local addresses that peers are connected to, the most used first."""
         ends = [connection.local_host for connection in self._inbound.values()]
         return sorted({host for host in ends if host}, key=lambda host: (-ends.count(host), host))
 
@@ -148,7 +148,8 @@ class PeerLinks:
             connection.abort()
 
     def knows(self, node: str) -> int:
-        """The newest level that a node knows, as it said when it connected last; 0 where it never did."""
+        """The newest level that a node supported when it last connected; 0 if it never
+        connected."""
         return levels.NEWEST if node == self.name else self._known_levels.get(node, 0)
 
     async def start(self) -> None:
@@ -185,7 +186,7 @@ class PeerLinks:
     def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
         """Count an event. Returns the total and whether to log a warning about this peer ("": all strangers together).
 
-        So it is at the 1st, 2nd, 4th, 8th … time, and after `WARN_AGAIN_S` without a warning.
+        A warning is due the 1st, 2nd, 4th, 8th … time, and after `WARN_AGAIN_S` without one.
         """
         now = asyncio.get_running_loop().time()
         times, warned_at = self._warned.get((counter, peer), (0, now))
@@ -308,7 +309,8 @@ class PeerLinks:
         if hello is None or self._closed:
             connection.abort()
             return
-        # Asked again: between hello and proof a newer connection, or another learner of this name, came.
+        # Check again: a newer connection, or another learner of this name, may have arrived since
+        # the hello.
         reason = self.admit(connection, hello)
         if reason is not None:
             connection.refuse(reason, f"{connection.other} has proved itself too late")
@@ -321,7 +323,7 @@ class PeerLinks:
         older = self._inbound.get(key)
         self._inbound[key] = connection
         if older is not None:
-            # What the peer sent on the older one after we stopped listening is lost: say "down".
+            # Anything still in flight on the older connection is lost, so report the link as down.
             older.abort()
             self._refresh(connection.peer, broken=connection.lane is Lane.CONTROL)
         self._drop_links_to_older_process(connection.peer, hello.incarnation)
@@ -330,7 +332,7 @@ class PeerLinks:
         self._refresh(connection.peer)
 
     def _take_in(self, hello: Hello) -> None:
-        """A learner has proved itself: it is a peer from now on, until it has been away for long."""
+        """Make an authenticated learner a peer, until it has been disconnected for too long."""
         if not self.learners.enter(hello, asyncio.get_running_loop().time()):
             return
         if hello.name in self.peers:
@@ -342,7 +344,8 @@ class PeerLinks:
         for name in self.learners.forgettable(now):
             self._cease_to_dial(name)
             for lane in Lane:
-                # One that reaches us, yet is not reached, has to come anew, or nobody would dial it again.
+                # A learner that reaches us but is unreachable must reconnect, or we would never
+                # dial it again.
                 inbound = self._inbound.get((name, lane))
                 if inbound is not None:
                     inbound.abort()
@@ -407,7 +410,7 @@ class PeerLinks:
                 logger.exception("a link handler failed for %s", peer)
 
     async def _watch(self) -> None:
-        """Pings what is idle, and gives up on what has been silent for too long."""
+        """Ping idle connections, and close those that have been silent for too long."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self.limits.ping_s)

@@ -38,16 +38,18 @@ from distroml.errors import (
 from distroml.model import Event
 
 MAX_IN_FLIGHT = 1024
-"""Clients' writes of this node that wait for their outcome; far under ``state.MAX_OUTSTANDING``."""
+"""Limit on client writes awaiting their outcome on this node; far below
+``state.MAX_OUTSTANDING``."""
 MAX_OWN_IN_FLIGHT = 512
 """The same for what the node itself proposes: a flood of clients must not keep it from forming generations."""
 MAX_DECISION_BYTES = 128 * 1024
 """Limit of an encoded entry that no client wrote: a generation of ``spec.MAX_WORKERS`` ranks takes up to 85 KiB."""
 RETRY_FIRST_S = 0.5
-"""Until an entry that was sent to the leader is sent again: it may have been lost on the way."""
+"""Delay before an entry is resent to the leader, in case it was lost in transit."""
 RETRY_MOST_S = 2.0
-"""Longest time between two offers, and the time where this node's own log took the entry: such a one is lost only
-with leadership, which is told, or where a hand-over of leadership was begun and given up."""
+"""Longest delay between two attempts. Also used once this node's own log has accepted the entry: it
+can then be lost only through a change of leader, of which we are notified, or through an abandoned
+leadership transfer."""
 
 
 _log = logging.getLogger(__name__)
@@ -92,11 +94,11 @@ class _Proposal:
 
 
 class Proposer:
-    """One node's way into the log.
+    """Proposes this node's commands and waits for their outcomes.
 
     Args:
         refusal: exception class(es) that ``raft.append`` raises when it cannot take an entry now.
-        level: that of the cluster, as far as this node has applied the log.
+        level: the cluster's level, as far as this node has applied the log.
     """
 
     def __init__(
@@ -132,15 +134,15 @@ class Proposer:
         """Get ``command`` applied and return what the state machine answered.
 
         Args:
-            term: offer it only while this node leads in this term. For decisions of a leader: what one saw
-                that was then cut off must not be handed to its successor.
+            term: offer it only while this node leads in this term. For a leader's decisions: a
+                leader that was partitioned must not pass stale ones to its successor.
 
         Raises:
             Unavailable: no leader took it in time; nothing was done.
             OutcomeUnknown: a leader was offered it, but its outcome did not come in time.
-            TooManyRequests: as many proposals of this node are waiting as may.
-            InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if no client
-                wrote it).
+            TooManyRequests: this node has reached its limit of pending proposals.
+            InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if
+                no client wrote it).
             NotBuilt: older nodes of a cluster that is being upgraded could not read it.
         """
         if not self.registered and not isinstance(command, RegisterNode):
@@ -171,7 +173,7 @@ class Proposer:
             self._writes_waiting -= is_write
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener: resolves the proposal that this entry was."""
+        """Replica listener: resolves the proposal that produced this entry."""
         if entry is None or entry.proposer != self._name or entry.incarnation != self._incarnation:
             return
         proposal = self._waiting.get(entry.sequence)
@@ -186,8 +188,9 @@ class Proposer:
     def on_forwarded(self, peer: str, body: bytes) -> None:
         """Take an entry that a follower forwards, if this node leads; otherwise its proposer offers it elsewhere.
 
-        Only what this node reads gets into the log, and in its own words: others may stumble over what it skips. What
-        it may not propose itself is of a level that it has yet to hear of.
+        The entry is decoded and re-encoded, because other nodes might fail on fields that this one
+        ignores. An entry that this node could not propose itself belongs to a level that it has not
+        seen yet, and is dropped.
         """
         if not self._raft.is_leader:
             self.forwarded_dropped += 1

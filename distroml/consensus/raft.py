@@ -2,8 +2,9 @@
 
 The loop wakes on a frame, a submission or a timer, lets `RaftCore` run one turn, has the turn's
 disk operations performed by one dedicated thread (one group fdatasync per turn), and only then
-releases the messages; a leader's appends leave before, so that all disks write at once. While a sync is pending no turn runs; inputs queue, within limits. A disk that
-fails stops every acknowledgement until it works again; a broken invariant stops the node for good.
+releases the messages; a leader's appends are sent earlier, so that all disks write at once. While a
+sync is pending no turn runs; inputs queue, within limits. A disk that fails stops every
+acknowledgement until it works again; a broken invariant stops the node for good.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ MAX_SUBMISSION_BYTES: Final = 32 * 1024 * 1024
 INPUTS_PER_TURN: Final = 1_024
 SUBMISSION_BYTES_PER_TURN: Final = 4 * 1024 * 1024
 ENTRY_OVERHEAD_BYTES: Final = 128
-"""Index, term and lengths around one entry in a message, generously."""
+"""A generous estimate of the index, term and length fields around one entry in a message."""
 STOP_LIMIT_S: Final = 5.0
-"""A disk that hangs does not keep the process from leaving: nothing unsynced was promised."""
+"""A hung disk must not keep the process from exiting: nothing unsynced was acknowledged."""
 
 
 class RaftNode:
@@ -146,9 +147,9 @@ class RaftNode:
             raise
         self._links.subscribe(Channel.RAFT, self._on_frame)
         self._links.on_link(self._on_link)
-        for peer in self._links.connected_peers():  # they came while the disk was read
+        for peer in self._links.connected_peers():  # connected while the disk was being read
             self._on_link(peer, True)
-        self._wake.set()  # the first turn needs no cause: it sets the first timer
+        self._wake.set()  # always run a first turn: it sets the first timer
         self._task = asyncio.create_task(self._run(), name=f"raft-{self.name}")
 
     async def stop(self) -> None:
@@ -170,7 +171,7 @@ class RaftNode:
 
     @property
     def core(self) -> RaftCore:
-        """The node's state machine of Raft itself; for tests and diagnosis."""
+        """The underlying `RaftCore`, for tests and diagnosis."""
         if self._core is None:
             raise RuntimeError(f"raft node {self.name!r} has not been started")
         return self._core
@@ -190,7 +191,7 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        """Believes to lead, and can: a leader whose disk fails or hangs does not count."""
+        """Whether this node considers itself leader and its disk is neither failing nor hung."""
         return self._core is not None and self._core.role is Role.LEADER and not self._trouble
 
     @property
@@ -215,7 +216,7 @@ class RaftNode:
         return "stopped" if self._stopping.is_set() else ""
 
     def status(self) -> RaftStatus:
-        """Never raises; before `start` it says so as the reason for being unhealthy."""
+        """The current status. Never raises; before `start` the node is reported as unhealthy."""
         trouble = self._trouble
         if self._core is None:
             return RaftStatus(name=self.name, healthy=False, reason=trouble)
@@ -283,7 +284,7 @@ class RaftNode:
     async def transfer_leadership(
         self, target: str | None = None, timeout_s: float = TRANSFER_LIMIT_S
     ) -> str | None:
-        """Has leadership handed to `target`, by default to the most advanced connected voter.
+        """Transfer leadership to `target`, by default to the most advanced connected voter.
 
         Any node may ask; the leader accepts nothing meanwhile. Returns the new leader, or None if it did
         not change in time: the old one then still leads. Raises NotLeader where no leader is known.
@@ -357,7 +358,7 @@ class RaftNode:
         self.counters["snapshots_failed"] = core.raft.snapshot_failures
         self._release(turn.early)
         if turn.disk and not await self._sync.persist(turn.disk):
-            return  # stopped with the turn not on disk: nothing of it may leave
+            return  # stopped before the turn was durable, so send nothing
         self._release(turn.messages)
         self._schedule(turn)
         self._reads.confirm(turn.reads, self.leader)
@@ -389,7 +390,7 @@ class RaftNode:
         at = now + max(0.0, turn.wake_at - self._clock())
         if self._timer is not None:
             if now < self._timer_at <= at:
-                return  # it fires early enough; a turn too many costs less than a timer per turn
+                return  # it fires early enough; an extra turn costs less than a timer per turn
             self._timer.cancel()
         self._timer, self._timer_at = loop.call_at(at, self._wake.set), at
 
@@ -414,7 +415,7 @@ class RaftNode:
 
 
 def _check_frames(settings: RaftSettings, frame_bytes: int) -> None:
-    """Raises ValueError where a message of these settings could exceed what links carry."""
+    """Raise ValueError if these settings allow a message larger than the links' frame limit."""
     append = settings.append_batch_bytes + settings.entry_max_bytes
     append += settings.inflight_entries * ENTRY_OVERHEAD_BYTES
     largest = max(append, settings.snapshot_chunk_bytes) + ENTRY_OVERHEAD_BYTES

@@ -42,7 +42,8 @@ from distroml.consensus.storage import Recovered
 MAX_READS: Final = 4_096
 """Reads that wait for confirmation on one node, its followers' included."""
 TRANSFER_LIMIT_S: Final = 2.0
-"""A successor that does not take over within this time is given up; nothing is accepted meanwhile."""
+"""A transfer is abandoned if the successor has not taken over in this time; no entries are accepted
+meanwhile."""
 _ANSWERED_HERE: Final = (ReadProbe, ReadEcho, ReadRequest, ReadReply, TransferRequest)
 """Messages that the library knows nothing of."""
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
@@ -76,10 +77,10 @@ def only_entries(disk: list[DiskOp]) -> bool:
     """Whether a turn's disk operations append entries and do nothing else, so that a leader may write
     them while its followers do (Raft dissertation, 10.2.1).
 
-    An append promises that its sender leads its term; that is on disk since the vote. It does not
-    promise that the leader has the entries: those count for the commit in a later turn only, and no
-    turn begins before this one is durable. A leader that crashes in between never leads this term
-    again, so nobody else's entry can take their place in it.
+    An append promises that its sender leads its term; that has been on disk since the vote. It does
+    not promise that the leader has the entries: those count for the commit in a later turn only,
+    and no turn begins before this one is durable. A leader that crashes in between never leads this
+    term again, so nobody else's entry can take their place in it.
     """
     return bool(disk) and all(
         isinstance(op, AppendRecords) and all(isinstance(one, EntryRecord) for one in op.records)
@@ -164,10 +165,11 @@ class RaftCore:
                 self._receive_read(peer, message)
 
     def receive_heartbeat(self, peer: str, message: Message) -> list[Message] | None:
-        """Takes a heartbeat or its acknowledgement between two turns, where it brings nothing new.
+        """Handle a heartbeat or its acknowledgement between two turns, if it carries nothing new.
 
-        Returns the answers, which may leave at once: nothing changes but when the sender was last heard, and all that
-        they promise is durable as long as no turn is under way. None: the message needs a turn like any other.
+        Returns the replies, which may be sent at once: only the sender's last-heard time changes,
+        and everything they acknowledge is durable as long as no turn is running. Returns None if
+        the message needs a regular turn.
         """
         raft = self.raft
         node = raft.nodes.get(peer)
@@ -185,11 +187,12 @@ class RaftCore:
         self.raft.set_link(peer, up)
         if not up:
             self._refuse_forwarded_to(peer)
-            # It gives its reads up too, and must not take an answer for one that it asks in its next life.
+            # The peer abandons its reads too, and after a restart must not mistake an old reply for
+            # a new one.
             self._reads = [read for read in self._reads if read.peer != peer]
 
     def check_append(self, entry: bytes) -> None:
-        """Raises NotLeader or EntryTooLarge where `submit` would be in vain."""
+        """Raises NotLeader or EntryTooLarge if `submit` would fail."""
         if len(entry) > self._settings.entry_max_bytes:
             raise EntryTooLarge(len(entry), self._settings.entry_max_bytes)
         if self.raft.role != LEADER:
@@ -219,7 +222,7 @@ class RaftCore:
     def transfer(self, target: str | None) -> str | None:
         """Begins handing leadership to `target`, or to the most advanced connected voter.
 
-        Returns who was chosen; None where nobody is connected that may lead. Raises NotLeader.
+        Returns the chosen voter, or None if no eligible one is connected. Raises NotLeader.
         """
         raft = self.raft
         if raft.role != LEADER:
@@ -293,7 +296,8 @@ class RaftCore:
         node = raft.nodes[peer]
         match message:
             case ReadProbe(term=term, nonce=nonce):
-                # Only a node that still is in the leader's term vouches for it, and has not forgotten a newer one.
+                # Confirm the leader only if we are still in its term and cannot have forgotten a
+                # newer one.
                 if term == raft.term and raft.role != LEADER and not raft.unproven:
                     raft.emit(node, ReadEcho(term, nonce))
             case ReadEcho(term=term, nonce=nonce):
@@ -355,7 +359,7 @@ class RaftCore:
             self.raft.emit(self.raft.nodes[read.peer], ReadReply(read.token, read.index))
 
     def _refuse_reads(self) -> None:
-        """This node is no longer the leader: nothing it noted can be confirmed. Nonces start a new series."""
+        """Fail all pending reads, since this node no longer leads. Nonces start a new series."""
         reads, self._reads = self._reads, []
         self._echoes.clear()
         for read in reads:

@@ -36,18 +36,18 @@ class TruncateRecord(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class AnchorRecord(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The log is nothing but the position (index, term); what was before is in a snapshot."""
+    """Resets the log to just the position (index, term); everything before it is in a snapshot."""
 
     index: Number
     term: Number
 
 
 class ProvenRecord(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """This voter has forgotten nothing, or has all that it had forgotten (see `proofs`)."""
+    """This voter has lost no state, or has recovered all that it lost (see `proofs`)."""
 
 
 class NonceRecord(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The name of this directory among all that this voter ever had."""
+    """Distinguishes this data directory from all others that this voter ever had."""
 
     nonce: Number
 
@@ -219,7 +219,7 @@ class RaftLog:
         self._pending.append(EntryRecord(command, index, term))
 
     def truncate_from(self, index: int) -> None:
-        """Removes the entry `index` and all behind it."""
+        """Removes the entry `index` and all after it."""
         position = index - self.anchor_index
         if position < 1:
             raise SafetyViolation(f"truncation at {index} reaches the anchor {self.anchor_index}")
@@ -258,7 +258,7 @@ class RaftLog:
         self._replace(snapshot)
 
     def reset_to(self, snapshot: Snapshot) -> None:
-        """The log becomes the position of `snapshot` and nothing else."""
+        """Reset the log to just the position of `snapshot`."""
         self._image.entries = [(NO_OP, snapshot.index, snapshot.term)]
         self.payload_bytes = 0
         self._replace(snapshot)

@@ -1,6 +1,6 @@
-"""Words of the consensus core: settings, status, errors and the state machine's contract.
+"""Shared types of the consensus core: settings, status, errors and the state machine's contract.
 
-Everything else under `consensus` speaks in these; they depend on nothing but msgspec.
+Everything else under `consensus` uses them; they depend on nothing but msgspec.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import msgspec
 MAX_VOTERS = 7
 MAX_NAME_BYTES = 255
 MAX_SNAPSHOT_BYTES = 512 * 1024 * 1024
-"""A snapshot is held in memory while it is streamed, so its size is a limit, not a hope."""
+"""A snapshot is held in memory while it is streamed, so its size has a hard limit."""
 
 
 class ConsensusError(Exception):
-    """Root of what the consensus core raises."""
+    """Base class of the consensus core's errors."""
 
 
 class NotLeader(ConsensusError):
@@ -56,7 +56,7 @@ class UnsafeLibrary(ConsensusError):
 
 
 class UnreadableEntry(ConsensusError):
-    """A committed entry means nothing to this version, yet something to others; the node stops before it."""
+    """This version cannot read a committed entry that others can; the node stops before it."""
 
     def __init__(self, index: int, why: str) -> None:
         super().__init__(
@@ -96,15 +96,16 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     compaction_bytes: int = 64 * 1024 * 1024
     """Bytes of entries in the log that trigger a snapshot before the count is reached."""
     trailing_entries: int = 1_000
-    """Entries kept in the log behind a snapshot, so that a follower a little behind needs no snapshot."""
+    """Entries kept in the log from before a snapshot, so that a follower a little behind needs no
+    snapshot."""
     entry_max_bytes: int = 32 * 1024
     append_batch_bytes: int = 1024 * 1024
     """Payload of one append message, before framing."""
     inflight_entries: int = 8_192
     """Entries sent to a follower and not yet acknowledged, at most."""
     snapshot_chunk_bytes: int = 64 * 1024
-    """A chunk counts as a heartbeat where it arrives, so it must pass the slowest link within the election timeout:
-    with the defaults that takes 2 Mbit/s."""
+    """A chunk counts as a heartbeat when it arrives, so it must cross the slowest link within the
+    election timeout: with the defaults that takes 2 Mbit/s."""
     snapshot_window_chunks: int = 32
     """Snapshot chunks sent to a follower and not yet acknowledged, at most."""
 
@@ -153,13 +154,13 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     log_bytes: int = 0
     snapshot_index: int = 0
     snapshot_error: str = ""
-    """Why the last snapshot could not be taken, so that the log grows; empty where it could."""
+    """Why the last snapshot failed, which lets the log grow; empty if it succeeded."""
     last_sync_ms: float = 0.0
     """Duration of the last group write + fdatasync."""
     proven: bool = False
     """False while this voter's new data directory counts for nothing (see `proofs`)."""
     awaits: str = ""
-    """What must happen before this voter may take part in elections; empty where it may."""
+    """What must happen before this voter may take part in elections; empty if it already may."""
     healthy: bool
     reason: str
     """Why the node is unhealthy; empty when it is well."""
@@ -171,7 +172,7 @@ class StateMachine(Protocol):
     def apply(self, index: int, entry: bytes) -> None:
         """Applies one committed entry. Total: a bad entry is a result, never an exception.
 
-        Except UnreadableEntry, before changing anything: the node stops there.
+        The only exception is UnreadableEntry, raised before anything changes; the node then stops.
         """
 
     def snapshot(self) -> bytes:

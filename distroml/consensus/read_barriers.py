@@ -1,4 +1,4 @@
-"""Who waits for a linearizable read on this node, and for what.
+"""The linearizable reads that are pending on this node.
 
 A read first waits for its read index (from the core), then until this node has applied that far.
 """
@@ -17,7 +17,8 @@ _TOKEN_BITS: Final = 60
 
 class ReadBarriers:
     def __init__(self, rng: random.Random) -> None:
-        # A leader may still hold a read of this node's last life, whose index is too low for one of this life.
+        # Start at random: the leader may still hold a read from before our restart, whose index
+        # would be too low now.
         self._tokens = count(rng.getrandbits(_TOKEN_BITS))
         self._asked: dict[int, asyncio.Future[int]] = {}
         self._waiting: list[tuple[int, asyncio.Future[int]]] = []
@@ -29,7 +30,7 @@ class ReadBarriers:
         return token, answer
 
     def forget(self, token: int) -> bool:
-        """Whether the core was still to answer this read."""
+        """Drop a read. Returns whether the core had yet to answer it."""
         return self._asked.pop(token, None) is not None
 
     def confirm(self, answers: list[tuple[int, int]], leader: str | None) -> None:
@@ -58,7 +59,7 @@ class ReadBarriers:
         self._waiting = waiting
 
     def refuse_all(self) -> None:
-        """This node can confirm nothing any more."""
+        """Fail the pending reads: this node can no longer confirm any."""
         answers = [*self._asked.values(), *(answer for _, answer in self._waiting)]
         self._asked.clear()
         self._waiting.clear()

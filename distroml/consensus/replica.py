@@ -1,7 +1,8 @@
 """The live copy of ``ClusterState`` on one node: what Raft applies to and everyone else reads from.
 
-Feeds each committed entry to the pure state machine, keeps the newest state, and tells listeners what changed.
-Listeners run inside the event loop's turn and must only note and wake; they never raise.
+Feeds each committed entry to the pure state machine, keeps the newest state, and tells listeners
+what changed. Listeners run inside the event loop's turn and must only record the change and wake
+tasks; they never raise.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ class Replica:
         """Apply one committed entry. Total: what cannot be done becomes a refused outcome.
 
         Raises:
-            UnreadableEntry: the bytes are no entry of this version, and the state is as it was. Leaders append
-                only what they read themselves, so a newer version wrote it: to pass over what others apply would
-                make this copy another one for good.
+            UnreadableEntry: this version cannot decode the entry; the state is unchanged. Leaders
+                append only what they can decode, so a newer version wrote it. Skipping an entry
+                that others apply would make this replica diverge permanently.
         """
         if index <= self.state.index:
             return  # Raft may hand an entry again after a restart from a snapshot
@@ -80,7 +81,7 @@ class Replica:
                 if _changed_at(known, job_id) != _changed_at(state.jobs, job_id):
                     self._drop_events(
                         job_id
-                    )  # by an entry that this node never saw: some are missing
+                    )  # changed by an entry that this node never saw, so events are missing
             self._tell(None, Outcome(index), ())
 
     def recent_events(self, job_id: str) -> Iterable[Event]:

@@ -42,9 +42,9 @@ class Progress:
         self.sent_commit = 0
         self.transfer: OutgoingSnapshot | None = None
         self.unproven = 0
-        """The nonce that a voter with an unproven directory gave last, else 0."""
+        """The last nonce that the voter sent if its directory is unproven, else 0."""
         self.proof_index = 0
-        """Where the newest proof of that nonce is; 0 where there is none."""
+        """Index of the newest proof of that nonce; 0 if there is none."""
         self.proof_at = float("-inf")
 
     def lose_contact(self, now: float) -> None:
@@ -115,7 +115,7 @@ class Replication(LibraryFields):
             self._send_append(node, progress, limit_entries=0)
 
     def _send_append(self, node: Any, progress: Progress, limit_entries: int | None = None) -> int:
-        """Sends entries from `next_index` on; returns the index behind the last one sent."""
+        """Sends entries from `next_index` on; returns the index after the last one sent."""
         settings, first = self.settings, self.next_index[node]
         limit = settings.inflight_entries if limit_entries is None else limit_entries
         append = self.appends.get((first, limit))
@@ -148,7 +148,7 @@ class Replication(LibraryFields):
             self.emit(node, transfer.keepalive(self.term))
 
     def needed_after_transfers(self) -> int | None:
-        """The lowest snapshot index under way: its receiver needs the entries behind it.
+        """The lowest index of any snapshot being sent: its receiver needs the entries after it.
 
         Without this a leader that compacts faster than a snapshot arrives would start the transfer
         anew with each snapshot, for ever.
@@ -159,7 +159,8 @@ class Replication(LibraryFields):
         return min((t.snapshot.index for t in transfers if t.progressing(self.now)), default=None)
 
     def hears_nothing_new(self, node: Any, reply: AppendReply) -> bool:
-        """Notes that `node` is alive, and tells whether its acknowledgement says nothing else."""
+        """Record that `node` is alive, and return whether its acknowledgement carries
+        nothing else."""
         nothing_new = (
             reply.accepted
             and reply.term == self.term
@@ -183,22 +184,23 @@ class Replication(LibraryFields):
             return False
         self._note_directory(node, reply.unproven)
         if not self.progress[node].unproven:
-            self.last_response_at[node] = self.now  # others are no part of a leader's quorum
+            self.last_response_at[node] = self.now  # only these count toward the leader's quorum
         return True
 
     def _note_directory(self, node: Any, nonce: int) -> None:
         progress = self.progress[node]
         if node not in self.peers or nonce == progress.unproven:
             return
-        # Another directory than before, or one whose word now counts: only what it says from here on does.
+        # The directory has changed or has just been proven: only acknowledgements from now on
+        # count.
         progress.unproven = nonce
         progress.match = self.match_index[node] = 0
         founder = nonce and nonce == self.founder_nonce(node.id)
         progress.proof_index = FIRST_INDEX + 1 if founder else 0
 
     def _prove(self, node: Any) -> None:
-        """Appends a proof of an unproven voter: one, and another only where it has passed that without seeing it
-        committed, as when the proof came inside a snapshot."""
+        """Append a proof for an unproven voter. Another is appended only if the voter got past the
+        first without seeing it committed, for example because it arrived inside a snapshot."""
         progress = self.progress[node]
         seen = min(progress.match, self.commit_index) >= progress.proof_index
         if progress.unproven and seen and self.now >= progress.proof_at + PROOF_PAUSE_S:
@@ -221,9 +223,9 @@ class Replication(LibraryFields):
             self.send_needed = True
             return
         if reply.next_index > self.log.last_index + 1:
-            return  # hazard S7: nobody may speak of entries beyond this log
+            return  # hazard S7: ignore replies about entries beyond our log
         progress.match = max(progress.match, reply.next_index - 1)
-        # Who may have forgotten what it acknowledged does not count (`proofs`).
+        # A voter that may have forgotten its acknowledgements does not count (`proofs`).
         self.match_index[node] = 0 if progress.unproven else progress.match
         self.next_index[node] = max(self.next_index[node], progress.match + 1)
         if progress.probing or self.next_index[node] <= self.log.last_index:

@@ -23,7 +23,7 @@ _MAGIC: Final = b"DMLSNAP\x01"
 _LENGTHS: Final = struct.Struct("<II")
 _MAX_HEADER_BYTES: Final = 64 * 1024
 STALL_S: Final = 0.5
-"""Without progress for this long, the chunks in flight are taken for lost and sent again."""
+"""Without progress for this long, the chunks in flight are considered lost and sent again."""
 ABANDONED_S: Final = 5.0
 """A transfer without progress for this long no longer keeps entries from being compacted."""
 
@@ -109,10 +109,10 @@ class OutgoingSnapshot:
     def acknowledged(self, next_offset: int, now: float) -> None:
         """The follower wants the byte `next_offset` next.
 
-        Wanting the same byte once more means that this chunk is lost; that is believed once until there
-        is progress, for each chunk behind the lost one is answered so. Where the follower lost what it
-        had, or refused the whole, sending again waits until the transfer counts as stalled: a follower
-        that can not use the snapshot must not be flooded with it.
+        A repeated request for the same byte means that its chunk was lost. We react only once until
+        there is progress, because every chunk after the lost one gets the same reply. If the
+        follower lost its partial data or rejected the whole snapshot, we resend only once the
+        transfer counts as stalled, so as not to flood a follower that cannot use it.
         """
         next_offset = min(next_offset, len(self.snapshot.blob))
         repeated, progress = next_offset == self._acked, next_offset > self._acked
@@ -126,11 +126,11 @@ class OutgoingSnapshot:
             self._patient = True
 
     def progressing(self, now: float) -> bool:
-        """The follower took bytes of it lately."""
+        """Whether the follower has accepted data recently."""
         return now - self._progress_at <= ABANDONED_S
 
     def rewind(self, now: float) -> None:
-        """What was sent and not acknowledged is lost."""
+        """Treat all unacknowledged chunks as lost."""
         self._sent, self._rewound_at, self._patient = self._acked, now, True
 
     def rewind_if_stalled(self, now: float) -> None:

@@ -1,7 +1,8 @@
 """``ClusterState``: everything the log has agreed on, as one immutable value.
 
-``consensus.machine.apply`` makes the next value from the last one; readers (API, coordinator, supervisor) hold
-whichever value they took and are never surprised. Its encoding here is what a snapshot contains.
+``consensus.machine.apply`` makes the next value from the last one; readers (API, coordinator,
+supervisor) hold whichever value they took and never see it change. Its encoding here is what a
+snapshot contains.
 """
 
 from __future__ import annotations
@@ -18,18 +19,19 @@ from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
 
 MAX_NODES = 1024
-"""Nodes remembered; the one that left or was lost first makes room."""
+"""Limit on remembered nodes; the one that left or was lost earliest is evicted."""
 MAX_JOBS = 20_000
-"""Jobs kept, finished ones included; the oldest of those make room for new ones."""
+"""Limit on jobs, including finished ones; the oldest finished ones are evicted."""
 MAX_KEYS = 20_000
 """Idempotency keys remembered; the oldest is forgotten first."""
 MAX_OUTSTANDING = 4096
 """Unsettled results remembered per proposer; proposers keep fewer in flight."""
 MAX_ENDED_BYTES = 256 * 1024 * 1024
-"""Encoded jobs that have ended, so that a snapshot of them and the others can always be taken; the oldest make room."""
+"""Limit on the encoded size of ended jobs, so that a snapshot always fits; the oldest are
+evicted."""
 MAX_INCIDENTS = 64
 MAX_ENDED_INCIDENTS = 16
-"""Of these, how many are kept once the job has ended: the first and the last ones."""
+"""Incidents kept once a job has ended: the first and the last ones."""
 MAX_CHECKPOINTS = 1000
 
 
@@ -42,7 +44,7 @@ class ProposerRecord(Struct, frozen=True, array_like=True):
 
 
 class KeyRecord(Struct, frozen=True, array_like=True):
-    """What an ``Idempotency-Key`` stood for and what came of it."""
+    """The request that an ``Idempotency-Key`` was used for, and its outcome."""
 
     request_sha256: str
     outcome: Outcome
@@ -59,7 +61,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     refused: dict[str, int] = {}
     """Number of entries that had no effect, by reason (stale generation, unknown job, ...)."""
     level: int = levels.FIRST
-    """What all nodes know (``distroml.levels``): entries are applied by it, never by what this node knows."""
+    """The level that all nodes support (``distroml.levels``). Entries are applied at this level,
+    never at the node's own."""
 
     def active_jobs(self) -> list[Job]:
         """Jobs that have not ended, in the order of submission."""
@@ -122,7 +125,8 @@ def decode_state(data: bytes) -> ClusterState:
 def digest_state(state: ClusterState) -> str:
     """SHA-256 of a state, to compare replicas: equal states give equal digests.
 
-    Hashed job by job, so that a thread which does this for thousands of jobs gives the others their turn.
+    Hashed job by job, so that a thread which does this for thousands of jobs lets other threads
+    run.
     """
     rest = replace(state, jobs={}, keys={})
     digest = hashlib.sha256(encode_state(rest))

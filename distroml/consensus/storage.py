@@ -38,7 +38,7 @@ class Recovered(msgspec.Struct):
     image: LogImage
     snapshot: Snapshot | None
     notes: list[str]
-    """What had to be repaired, for the log of the node."""
+    """Repairs that were made, for the node to log."""
 
 
 class Storage:
@@ -51,7 +51,8 @@ class Storage:
         self._lock: int | None = lock
 
     def perform(self, op: DiskOp) -> None:
-        """Makes one operation durable. Raises OSError and may then be called again with the same."""
+        """Make one operation durable. After an OSError it may be retried with the same
+        operation."""
         match op:
             case AppendRecords():
                 self._wal.append(op.records)
@@ -98,7 +99,7 @@ def _snapshot_files(disk: Disk, directory: Path) -> list[tuple[int, int, Path]]:
 def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Storage, Recovered]:
     """Opens or creates the raft directory.
 
-    Raises StorageCorrupt where the content cannot be trusted, StorageInUse, OSError as it comes.
+    Raises StorageCorrupt if the content cannot be trusted, StorageInUse, or any OSError.
     """
     disk.make_directory(directory)
     disk.sync_directory(directory.parent)
@@ -158,7 +159,8 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
 
 
 def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
-    """Who voted when the log was written, also where an older version did not keep their names with it."""
+    """The voters when the log was written, even if an older version did not store their names in
+    it."""
     if snapshot is not None:
         return snapshot.voters
     founding = [command for command, index, _ in image.entries if index == FIRST_INDEX + 1]
@@ -166,12 +168,12 @@ def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
 
 
 def join(image: LogImage, snapshot: Snapshot | None, where: str) -> LogImage:
-    """The log to start from, given the newest snapshot; `image` itself where it may stay.
+    """The log to start from, given the newest snapshot; `image` itself if it needs no change.
 
-    Hazard S2: after a crash between "snapshot stored" and "log rewritten" the log still reaches
-    behind the snapshot. Its tail is acknowledged state and is kept where it holds the snapshot's
-    (index, term) (Raft, section 7: "retain log entries following it").
-    Hazard L6: a log that starts behind the newest snapshot lacks entries; refuse, never guess.
+    Hazard S2: after a crash between "snapshot stored" and "log rewritten" the log still starts
+    before the snapshot. Its tail is acknowledged state and is kept if it holds the snapshot's
+    (index, term) (Raft, section 7: "retain log entries following it"). Hazard L6: a log that starts
+    after the newest snapshot lacks entries; refuse, never guess.
     """
     covered = FIRST_INDEX if snapshot is None else snapshot.index
     if image.anchor_index > covered:

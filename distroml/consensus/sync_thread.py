@@ -1,7 +1,7 @@
-"""One dedicated thread that performs a node's disk operations, and the story of a disk in trouble.
+"""One dedicated thread that performs a node's disk operations and tracks disk failures.
 
 The event loop awaits it and runs no turn meanwhile. An operation that fails is tried again until it
-succeeds or the node stops: nothing behind it may be acknowledged, so there is nothing else to do.
+succeeds or the node stops: nothing after it may be acknowledged, so there is nothing else to do.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 CLOSE_LIMIT_S: Final = 5.0
-"""A disk that hangs does not keep the process from leaving: nothing unsynced was promised."""
+"""A hung disk must not keep the process from exiting: nothing unsynced was acknowledged."""
 
 
 class SyncThread:
@@ -67,7 +67,7 @@ class SyncThread:
         loop = asyncio.get_running_loop()
         waiting = deque(ops)
         retry_s = RETRY_MIN_S
-        self.busy = True  # for good, where the node stops before they are durable
+        self.busy = True  # stays set if the node stops before they are durable
         while not self._stopping.is_set():
             alarm = loop.call_later(self._hang_s, self._hangs)
             started = time.perf_counter()

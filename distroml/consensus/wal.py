@@ -2,13 +2,13 @@
 
 A *segment* file is a header, then batches; one batch is what one turn had to make durable, written
 and fdatasynced as a whole. Compaction writes a new segment that starts from the kept window and
-renames it into place, so the highest segment is always complete by itself and older ones are rubbish.
-A start does the same with what it replays: what a killed process wrote may be in the page cache only,
-and after a failed fsync even a later one would not bring those pages to the disk.
+renames it into place, so the highest segment is always complete by itself and older ones are
+garbage. Startup does the same with what it replays: what a killed process wrote may be in the page
+cache only, and after a failed fsync even a later one would not bring those pages to the disk.
 
-Replay tells a crash from damage: batch n+1 is only ever written after batch n was synced. So a bad
-batch with no good batch behind it is an unfinished write that nobody was promised: it is cut off
-and reported. A bad batch with a good one behind it had been promised: replay refuses.
+Replay distinguishes a crash from corruption: batch n+1 is only written after batch n was synced. A
+bad batch with no good batch after it is therefore a torn write that was never acknowledged; it is
+cut off and reported. A bad batch followed by a good one was acknowledged, so replay fails.
 
 The checksum of a batch covers a random number of its segment and its sequence number, so bytes left
 over from an earlier file or attempt can not pass for a batch.
@@ -45,7 +45,8 @@ _BATCH: Final = struct.Struct("<4sQQI")
 """magic, sequence, payload length, CRC-32: 64-bit numbers, so no size limit hides here."""
 _MAX_HEADER_BYTES: Final = 64 * 1024
 _SEARCH_SHARE: Final = 8
-"""Bytes checksummed in search of an intact batch behind a bad one, in lengths of the file; by accident it is less than one."""
+"""Limit on the bytes checksummed while searching for an intact batch after a bad one, in multiples
+of the file's length. Accidental damage needs less than one."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[list[Record]] = msgspec.msgpack.Decoder(list[Record])
@@ -73,7 +74,7 @@ class Replayed(msgspec.Struct):
     good_bytes: int
     """Length of the valid part of the segment."""
     cut_bytes: int
-    """Length of the unfinished write behind it."""
+    """Length of the unfinished write after it."""
 
 
 def segment_name(number: int) -> str:
@@ -136,9 +137,11 @@ def replay(content: bytes, where: str, identity: Identity) -> Replayed:
 
 
 def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str) -> None:
-    """Raises StorageCorrupt where a voter's log was written under other voters; nothing recorded suits all.
+    """Raise StorageCorrupt if a voter's log was written under another voter set. A log that records
+    none always passes.
 
-    Majorities of two voter sets need not meet: each could elect a leader and acknowledge without the other.
+    Majorities of two voter sets need not overlap: each could elect a leader and acknowledge without
+    the other.
     """
     before, now = sorted(recorded), list(identity.voters)
     if before and now and before != now:
@@ -194,7 +197,8 @@ def _batch_at(
 
 
 def _later_batch(content: bytes, offset: int, salt: int, sequence: int) -> str | None:
-    """What speaks for an intact batch behind a bad one, which no unfinished write can leave there."""
+    """Describe any evidence of an intact batch after a bad one, which a torn write cannot
+    explain."""
     left_bytes = _SEARCH_SHARE * len(content)
     while (offset := content.find(_BATCH_MAGIC, offset)) >= 0:
         if left_bytes < 0:
@@ -281,7 +285,7 @@ class Wal:
             self._disk.close(descriptor)
 
     def _make_clean(self) -> None:
-        """Cuts what a failed or unfinished write left behind the last good batch.
+        """Cuts what a failed or unfinished write left after the last good batch.
 
         The file is reopened too: after a failed fsync the kernel may have dropped the pages, and
         reports the error only once per descriptor. The retry writes the same bytes afresh.
