@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from distroml.reports import WorkerPhase
+from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.training import early_stopping, scheduling
@@ -68,6 +69,7 @@ class Training:
     _own_loss: bool | None = None
     """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
+    _checked_best_metric: bool = False
 
     @property
     def state(self) -> TrainState:
@@ -278,11 +280,28 @@ class Training:
         run.evaluated, run.course.stopping = step, stopping
         run.course.ended = run.course.ended or ended
         values = first_of(found, MAX_METRIC_NAMES)
+        self._check_best_metric(run.metrics | values)
         if not values:
             self.link.progress(self.position())
             return
         run.note(values)
         self._tell(MetricRecord(step, self.state.epoch, time.time(), values))
+
+    def _check_best_metric(self, reported: dict[str, float]) -> None:
+        """After the first evaluation and the last. It is no error, since a later step may still report it."""
+        saving = self.adapter.spec.checkpointing
+        is_due = self._is_over or not self._checked_best_metric
+        self._checked_best_metric = True
+        if (
+            is_due
+            and self.dist.rank == 0
+            and saving.keep_best
+            and saving.best_metric not in reported
+        ):
+            say(
+                f"checkpointing.best_metric is {saving.best_metric!r}, which the job has not reported by step "
+                f"{self.state.step}, so no checkpoint is kept as the best. It reports: {', '.join(sorted(reported)) or 'nothing'}."
+            )
 
     def _judge(self, found: dict[str, float], *, stop: bool) -> tuple[early_stopping.Progress, str]:
         """What all ranks conclude from an evaluation: how ``early_stopping`` stands, and why the run is over, if it is."""

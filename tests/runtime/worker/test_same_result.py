@@ -42,8 +42,8 @@ class OneProcess:
     rank, shard, samples = 0, 0, trained_kinds.SAMPLES
     step = 0
 
-    def __init__(self, model: torch.nn.Module) -> None:
-        self._model = model
+    def __init__(self, model: torch.nn.Module, workers: int) -> None:
+        self._model, self.world_size = model, workers
 
     def backward(self, loss: Tensor, **metrics: Any) -> None:
         loss.backward()
@@ -52,14 +52,14 @@ class OneProcess:
         return torch.nn.utils.clip_grad_norm_(self._model.parameters(), norm)
 
 
-def plain_loop(kind: str) -> dict[str, Tensor]:
+def plain_loop(kind: str, workers: int) -> dict[str, Tensor]:
     """The weights after as many steps of nothing but torch."""
     adapter = getattr(trained_kinds, kind)()
     adapter.spec = spec_of(kind, 1)
     adapter.init_distributed(None)
     seed_all(0, "model")
     state = adapter.new_state()
-    dist = OneProcess(state.model)
+    dist = OneProcess(state.model, workers)
     batch = adapter.build_dataset(adapter.spec)[:]
     for dist.step in range(STEPS):
         state, _ = adapter.step(state, tuple(part.clone() for part in batch), dist)
@@ -85,9 +85,9 @@ def outcome_of(workers: list[StubWorker]) -> WorkerOutcome:
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_worker_and_several_learn_what_a_plain_loop_does(agent: AgentStub, kind: str) -> None:
     agent.env = {}
-    expected = plain_loop(kind)
     tolerance = getattr(trained_kinds, kind).tolerance
     for count in (1, 2):
+        expected = plain_loop(kind, count)
         workers = agent.run(spec_of(kind, count))
         outcome_of(workers)
         found = weights(agent, workers)

@@ -124,6 +124,40 @@ class FrozenNorm(Kind):
         return model
 
 
+class TrainedNorm(Kind):
+    """BatchNorm sees one shard at a time, so the plain loop cuts its batch alike and averages the statistics."""
+
+    def build_model(self, spec: distroml.JobSpec) -> nn.Module:
+        return nn.Sequential(nn.Linear(6, 8, bias=False), nn.BatchNorm1d(8), nn.Linear(8, 3))
+
+    def step(self, state: Any, batch: Any, dist: Any) -> Any:
+        shards = [points()[first :: dist.world_size] for first in range(dist.world_size)]
+        if hasattr(dist, "group"):
+            return super().step(state, shards[dist.shard], dist)
+        state.optimizer.zero_grad()
+        buffers = dict(state.model.named_buffers())
+        copies = [{name: one.clone() for name, one in buffers.items()} for _ in shards]
+        for shard, own in zip(shards, copies, strict=True):
+            outputs = torch.func.functional_call(state.model, own, shard[0])
+            dist.backward(self.loss(outputs, shard) / len(shards))
+        for name, one in buffers.items():
+            one.copy_(sum(own[name] for own in copies) / len(shards))
+        state.optimizer.step()
+        return state, {}
+
+
+class EightBits(Kind):
+    """A frozen layer in float8 below one that is trained."""
+
+    def build_model(self, spec: distroml.JobSpec) -> nn.Module:
+        model = super().build_model(spec)
+        model[0].requires_grad_(False).to(torch.float8_e4m3fn)
+        return model
+
+    def forward(self, module: Any, batch: Any) -> Any:
+        return module[2](batch[0] @ module[0].weight.float().T)
+
+
 class SparseEmbedding(Kind):
     def build_model(self, spec: distroml.JobSpec) -> nn.Module:
         return nn.Sequential(nn.Embedding(30, 4, sparse=True), nn.Flatten())
