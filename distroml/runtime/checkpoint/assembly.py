@@ -1,7 +1,8 @@
-"""A shard on its way from the host buffer to a store: what is referred to, what is compressed, hashes, header.
+"""Assembles a shard from the host buffer for a store: references, compression, hashes and header.
 
-All work is done piece by piece in the writer's threads. Where a store takes a file in any order, hashing and writing
-are one pass: the header has the hashes, its length is known before, and it is written last.
+All work is done piece by piece in the writer's threads. If a store accepts out-of-order writes,
+hashing and writing are one pass: the header has the hashes, its length is known in advance, and it
+is written last.
 """
 
 from __future__ import annotations
@@ -60,17 +61,17 @@ class Draft:
 
     @property
     def packed(self) -> Packed:
-        """What the tensor is where it is compressed."""
+        """The description of the original tensor, if it is compressed."""
         frames = tuple(map(len, self.pieces))
         return Packed(self.codec, self.tensor.dtype, self.tensor.shape, frames, self.content_blake3)
 
 
 class Assembly:
-    """One shard.
+    """Builds one shard file.
 
     Args:
-        note: without digests, references and what is compressed.
-        tensors: in the order of the file; their memory is this shard's until it is durable.
+        note: the shard's metadata, still without digests, references and compression details.
+        tensors: in the order of the file; their memory belongs to this shard until it is durable.
         base: tensors that may be referred to; None: all are written.
         threads: does the work.
     """
@@ -103,14 +104,15 @@ class Assembly:
         )
 
     def header(self) -> bytes:
-        """The file's beginning; final once all is hashed, of its final length from the start."""
+        """The file's header. Its length never changes; its content is final once everything is
+        hashed."""
         digests = {draft.tensor.name: tuple(draft.blake3) for draft in self._drafts}
         return encode_header(
             [draft.entry for draft in self._drafts], replace(self._note, digests=digests)
         )
 
     def header_sha256(self) -> str:
-        """Of the final header; it stands for the whole shard."""
+        """SHA-256 of the final header, which identifies the whole shard."""
         return hashlib.sha256(self.header()).hexdigest()
 
     def hash(self) -> None:
@@ -175,7 +177,7 @@ class Assembly:
         except BaseException:
             for future in futures:
                 future.cancel()
-            wait(futures)  # none may still write once the caller closes its file
+            wait(futures)  # all writes must end before the caller closes its file
             raise
 
 
@@ -210,7 +212,7 @@ def _hash_and_write(write: Callable[[int, Buffer], None], batch: Sequence[_Place
 
 
 def _batches(places: Iterable[_Place]) -> Iterator[list[_Place]]:
-    """Neighbours of up to ``BATCH_BYTES`` together."""
+    """Group adjacent pieces into batches of up to ``BATCH_BYTES``."""
     batch: list[_Place] = []
     size = 0
     for place in places:

@@ -28,7 +28,8 @@ def decompress_into(target: memoryview, frame: memoryview, item_bytes: int) -> N
     """Undo ``compress``; ``target`` has exactly the size of the content.
 
     Raises:
-        ValueError: the frame is none, or is of other content; no more memory than ``target`` has is used for it.
+        ValueError: the frame is invalid or has different content; memory use never exceeds the size
+            of ``target``.
         StoreError: numpy is missing, as with ``distroml-client``.
     """
     import zstandard

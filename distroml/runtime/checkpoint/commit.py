@@ -61,9 +61,9 @@ def write_manifest(
     Args:
         shards: the durable shards of one step, one per rank of the generation.
         committed_at: Unix seconds; only passed on.
-        best_metric: whose value at this step the record should have, where the state has it.
+        best_metric: the metric whose value at this step is recorded, if the state has it.
         store_name: what specs call ``store``.
-        scattered: as of ``file_names``.
+        scattered: see ``file_names``.
 
     Raises:
         UnfitShards: they do not fit together.
@@ -94,13 +94,13 @@ def write_manifest(
 def recover(
     store: CheckpointStore, directory: str, manifest_file: str = MANIFEST_FILE
 ) -> Checkpoint:
-    """The record of a checkpoint that no log tells of, from what is in its directory.
+    """Rebuild the record of a checkpoint that is in no log from its directory.
 
-    Without the log's hash of the manifest all of it is compared with the headers of the shards, whose hashes it has, but for
-    its generation, which they leave out.
+    There is no committed hash of the manifest, so the manifest is checked against the shard
+    headers, whose hashes it holds. Only its generation cannot be checked, since headers omit it.
 
     Raises:
-        CorruptCheckpoint: the manifest is not that of the files; says where they differ.
+        CorruptCheckpoint: the manifest does not match the files; says where they differ.
         StoreError: the store failed, or another version wrote the files.
     """
     path = f"{directory}/{manifest_file}"
@@ -137,7 +137,7 @@ def recover(
 
 
 def metric_of(manifest: Manifest, name: str) -> float | None:
-    """The newest value of a metric in the state that was saved; None where there is none, or it is no number."""
+    """The newest value of a metric in the saved state; None if it is missing or not a number."""
     metrics = manifest.values.get(METRICS_VALUE)
     value = metrics.get(name) if isinstance(metrics, dict) else None
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -198,7 +198,7 @@ def record_of(
     Args:
         file: the manifest's name in ``directory``.
         data: the manifest, encoded.
-        metric: the name of the one by which checkpoints of the run are compared.
+        metric: the metric by which checkpoints of the run are compared.
     """
     return Checkpoint(
         step=manifest.step,

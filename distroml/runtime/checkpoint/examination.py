@@ -1,6 +1,6 @@
-"""Look at checkpoints without restoring them: is every byte as committed, and what is there in a store?
+"""Inspect checkpoints without restoring them: verify their bytes, and list those in a store.
 
-Both read a lot and block; they run in a thread and ask ``stopped`` now and then whether anybody still wants to know.
+Both read a lot and block; they run in a thread and poll ``stopped`` for cancellation.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from distroml.runtime.checkpoint.shard_check import damage
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
 
 MAX_FOUND = 10_000
-"""Most checkpoints that one survey takes; more are an error that says so."""
+"""Limit on the checkpoints in one survey; exceeding it is an error."""
 DEFAULT_METRIC = "loss"
-"""What a found checkpoint is measured by: the spec that chose a metric is lost."""
+"""The metric recorded for a discovered checkpoint, since the spec that chose one is lost."""
 
 _PLACE = re.compile(
     r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})/([A-Za-z0-9][A-Za-z0-9_-]{0,62})/checkpoints/ckpt_step_(\d{8,12})\Z"
@@ -54,7 +54,7 @@ class FileCheck(Struct, frozen=True, kw_only=True):
 
 
 class Found(Struct, frozen=True, kw_only=True):
-    """A checkpoint that a store has, as the log of a lost cluster may have known it."""
+    """A checkpoint found in a store, with its record reconstructed without the cluster's log."""
 
     job_id: str
     run_id: str
@@ -62,7 +62,7 @@ class Found(Struct, frozen=True, kw_only=True):
 
 
 class Unusable(Struct, frozen=True, kw_only=True):
-    """A directory that looks like a checkpoint and is none."""
+    """A directory that looks like a checkpoint but is not one."""
 
     directory: str
     reason: str
@@ -134,7 +134,8 @@ def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: 
 def survey(store: CheckpointStore, name: str, *, thorough: bool, stopped: Stopped) -> Survey:
     """All checkpoints below the store's root whose manifest is usable and whose files are there.
 
-    Of several manifests of one step the one that ``LATEST`` names counts, else that of the newest generation.
+    If a step has several manifests, the one that ``LATEST`` names wins, otherwise the newest
+    generation's.
 
     Args:
         name: of the store, as in a spec.
@@ -176,7 +177,8 @@ def _consistent(
     thorough: bool,
     stopped: Stopped,
 ) -> Survey:
-    """Checkpoints without those that refer to something missing or, if ``thorough``, to something with other bytes."""
+    """Filter out checkpoints that refer to a missing file or, if ``thorough``, to an
+    altered one."""
     good = {one.checkpoint.directory: one for one in found}
     for one in found:  # by run and step: what is referred to comes first
         checkpoint = one.checkpoint
@@ -215,7 +217,7 @@ def _look(
 
 
 def _manifests(files: Iterable[str], first: str) -> Iterator[str]:
-    """Manifest files in the order of trust."""
+    """Manifest files, the most trusted first."""
     matches = {file: match for file in files if (match := _MANIFEST.match(file))}
     if first in matches:
         yield first

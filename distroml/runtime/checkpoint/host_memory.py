@@ -1,5 +1,6 @@
-"""Large pieces of host memory. What is touched for the first time costs several times what a copy costs, less so in huge
-pages: so buffers are kept, and those that cannot be are taken in huge pages where the system has them."""
+"""Large host memory buffers. Touching a page for the first time costs several times as much as a
+copy, less so with huge pages. So buffers are reused, and those that cannot be are allocated in huge
+pages if available."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from collections.abc import Callable
 
 HUGE_FROM_BYTES = 4 * 1024 * 1024
 TOUCH_BYTES = 2 * 1024 * 1024
-"""Touched at a time; the interpreter does nothing else meanwhile."""
+"""Bytes pre-faulted at a time; the interpreter is blocked meanwhile."""
 
 
 def allocate(size_bytes: int) -> memoryview:
@@ -23,7 +24,7 @@ def allocate(size_bytes: int) -> memoryview:
 
 
 def touch(memory: memoryview, enough: Callable[[], bool]) -> None:
-    """Use all of ``memory`` for the first time, or as much as there is time for."""
+    """Pre-fault the pages of ``memory``, or as many as there is time for."""
     zeros = bytes(TOUCH_BYTES)
     for begin in range(0, len(memory), TOUCH_BYTES):
         if enough():

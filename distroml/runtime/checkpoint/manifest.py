@@ -1,4 +1,5 @@
-"""What a checkpoint is: its place, its cut over the ranks, and the manifest that makes it whole. Pure.
+"""What a checkpoint is: its location, its partition across ranks, and the manifest that makes it
+whole. Pure.
 
 The ranks cut the replicated state with ``partition`` and write a shard each; ``compose`` joins the facts they
 reported and the headers of their files into one ``Manifest``, whose canonical bytes are hashed into the log.
@@ -37,7 +38,7 @@ MAX_MANIFEST_BYTES = 256 * 1024 * 1024
 OPTIMIZER_PREFIX = "optimizer."
 MODEL_PREFIX = "model."
 VALUES_PREFIX = "values/"
-"""Prefix of the names of tensors that are inside of values, such as a tensor in a list of the user's."""
+"""Name prefix of tensors nested inside values, such as a tensor in a user's list."""
 METRICS_VALUE = "metrics"
 """Key, among a state's values, of the newest value of each metric."""
 LEDGER_VALUE = "ledger"
@@ -87,7 +88,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
     @property
     def files(self) -> tuple[ShardRecord, ...]:
-        """All files that have tensors of it."""
+        """All files that hold its tensors."""
         return (*self.shards, *self.referred)
 
     @property
@@ -107,12 +108,13 @@ def checkpoint_directory(job_id: str, run_id: str, step: int) -> str:
 
 
 def file_names(plain: str, generation: int, *, scattered: bool) -> tuple[str, ...]:
-    """Names under which a file of a generation may be made; the first one that is free, or is this very file, counts.
+    """Candidate names for a generation's file. The first that is free, or already holds this same
+    file, is used.
 
     Args:
         plain: the usual name, such as ``manifest.json``.
-        scattered: the store has a directory on each node, so that nobody can see whether a name is taken: then the usual
-            one is that of the first generation only.
+        scattered: the store has a directory on each node, so that nobody can see whether a name is
+            taken: only the first generation then uses the usual name.
     """
     stem, _, suffix = plain.partition(".")
     own = f"{stem}.g{generation}.{suffix}"
@@ -137,14 +139,15 @@ def partition(sizes: Mapping[str, int], world_size: int) -> list[list[str]]:
 
 
 def path_of(directory: str, file: str) -> str:
-    """Where a file of the checkpoint in ``directory`` is: there, or (a reference) in an earlier one's directory."""
+    """Resolve a file of the checkpoint in ``directory``; a reference resolves into an earlier
+    checkpoint."""
     if "/" in file:
         return f"{directory.rpartition('/')[0]}/{file}"
     return f"{directory}/{file}"
 
 
 def referred_directories(directory: str, files: Iterable[str]) -> tuple[str, ...]:
-    """Directories of the earlier checkpoints that references of the one in ``directory`` lead to, sorted."""
+    """The sorted directories of the earlier checkpoints that the one in ``directory`` refers to."""
     paths = {path_of(directory, file).rpartition("/")[0] for file in files if "/" in file}
     return tuple(sorted(paths))
 
@@ -152,7 +155,8 @@ def referred_directories(directory: str, files: Iterable[str]) -> tuple[str, ...
 def base_for(
     job_id: str, run_id: str, step: int, checkpoint: Checkpoint, manifest: Manifest
 ) -> dict[str, TensorRecord]:
-    """The tensors of ``checkpoint`` that one of ``step`` of the run may refer to, as it would name them."""
+    """The tensors of ``checkpoint`` that the run's checkpoint at ``step`` may refer to, as
+    references."""
     parent, _, directory = checkpoint.directory.rpartition("/")
     if parent != checkpoints_directory(job_id, run_id) or manifest.step >= step:
         return {}
@@ -175,8 +179,8 @@ def compose(
 
     Args:
         facts: one per rank, in any order.
-        headers: of each fact's file.
-        referred: of each file of earlier checkpoints that the shards refer to.
+        headers: the header of each fact's file.
+        referred: the header of each file of earlier checkpoints that the shards refer to.
 
     Raises:
         ValueError: the shards are not exactly those of one step of one run, or refer to what is not there; says why.
@@ -276,7 +280,8 @@ def _check_shard(fact: ShardFact, header: ShardHeader, first: Any) -> None:
 def _check_reference(
     record: TensorRecord, first: Any, header: ShardHeader | None, there: TensorPlace | None
 ) -> None:
-    """What a shard refers to must be in an earlier checkpoint of the run, exactly as it says."""
+    """Check that a shard's reference exactly matches a tensor in an earlier checkpoint of
+    the run."""
     what = f"tensor '{record.name}' refers to {record.file}"
     step = _step_referred_to(record.file, first.step)
     if header is None:
@@ -310,12 +315,12 @@ _decoder = msgspec.json.Decoder(Manifest)
 def decode_manifest(data: bytes) -> Manifest:
     """Read a manifest back and check that it is consistent in itself.
 
-    Nothing that it says is believed before: a reader may allocate what its tensors need, which lie side by side in
-    files of the sizes that it gives, inside of the run.
+    Nothing in it is trusted until then. Afterwards a reader may safely allocate memory for its
+    tensors: they do not overlap, fit the stated file sizes, and lie in files inside the run.
 
     Raises:
-        UnknownFormat: it is one of another version.
-        ValueError: it is no manifest, or contradicts itself; says why.
+        UnknownFormat: another version wrote it.
+        ValueError: it is not a manifest, or contradicts itself; says why.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"it has {len(data)} bytes, the limit is {MAX_MANIFEST_BYTES}")
@@ -342,7 +347,8 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def of_another_version(path: str, error: UnknownFormat, **extra: Any) -> StoreError:
-    """What to raise for a file that this version cannot read: no reason to go on from an older checkpoint."""
+    """The error for a file that this version cannot read, which must not cause a fallback to an
+    older checkpoint."""
     return StoreError(
         f"{path} is of another version of DistroML ({error}). Nothing is wrong with it: "
         "start the version that wrote it.",
@@ -352,7 +358,7 @@ def of_another_version(path: str, error: UnknownFormat, **extra: Any) -> StoreEr
 
 
 def _check_layout(tensors: Iterable[TensorRecord], files: Mapping[str, ShardRecord]) -> None:
-    """Each tensor lies in the data of its file, and on no other."""
+    """Check that each tensor lies within its file's data and overlaps no other."""
     ends: dict[str, int] = {}
     for tensor in sorted(tensors, key=lambda one: (one.file, one.offset, one.length)):
         file = files.get(tensor.file)

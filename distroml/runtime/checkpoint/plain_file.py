@@ -1,7 +1,8 @@
 """A checkpoint as one plain safetensors file, for use without DistroML.
 
-The weights have the names that the model gives them; with everything, the optimizer's tensors are beside them under
-``optimizer.``. Tensors are put at their places as the reader verifies them, in whatever order they come.
+The weights have the names that the model gives them; with ``everything``, the optimizer's tensors
+are added under ``optimizer.``. Tensors are put at their places as the reader verifies them, in
+whatever order they come.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def write_plain(
     everything: bool,
     checkpoint_time: Callable[[], None] = lambda: None,
 ) -> int:
-    """Write the file; its size in bytes.
+    """Write the file and return its size in bytes.
 
     Args:
         everything: the optimizer's tensors too, and those that are inside of values.
@@ -65,7 +66,7 @@ def write_plain(
 
 
 def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
-    """From the names of the tensors to be written to those in the file.
+    """Map the names of the tensors to be written to their names in the file.
 
     Raises:
         Conflict: two would be the same.
@@ -85,7 +86,7 @@ def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
 
 
 def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, int]]:
-    """The head of the file, and the offset behind it of each tensor that is written.
+    """The file's header, and each written tensor's offset from the end of the header.
 
     Larger element types come first, so that each tensor lies at a multiple of its element size.
     """

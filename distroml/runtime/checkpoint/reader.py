@@ -1,7 +1,8 @@
 """Read a committed checkpoint back and verify every byte against what the log and the manifest say.
 
-The manifest's tensors become a list of ranges of files, which threads read side by side, large ones straight to where
-they belong; each piece is hashed by the thread that read it. Nothing is handed out before it was verified.
+The manifest's tensors become a list of ranges of files, which threads read in parallel, large ones
+straight into their destination; each piece is hashed by the thread that read it. Nothing is handed
+out before it was verified.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from distroml.runtime.checkpoint.shard_file import (
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
 
 JOINED_BYTES = 2 * 1024 * 1024
-"""Smaller pieces that lie side by side are read together, up to this size."""
+"""Small adjacent pieces are read together, up to this size."""
 WINDOW_BYTES = 256 * 1024 * 1024
 """What ``read_tensors`` reads ahead of its caller."""
 
@@ -70,10 +71,10 @@ def read_manifest(store: CheckpointStore, checkpoint: Checkpoint) -> Manifest:
 
 
 def decode_committed(checkpoint: Checkpoint, path: str, data: bytes) -> Manifest:
-    """The manifest in bytes that have the hash which was committed.
+    """Decode a manifest from bytes that match the committed hash.
 
     Raises:
-        CorruptCheckpoint: they are no manifest of it.
+        CorruptCheckpoint: they are not a manifest of this checkpoint.
         StoreError: another version wrote it.
     """
     try:
@@ -93,7 +94,8 @@ def read_into(
     """Fill ``targets`` with the bytes of the tensors that they name, and verify all of those.
 
     Args:
-        targets: writable memory of exactly each tensor's size. What is in it counts only if nothing was raised.
+        targets: writable memory of exactly each tensor's size. Its content is valid only if nothing
+            was raised.
 
     Raises:
         CorruptCheckpoint: a file is missing, short, long or altered; names file, place and hashes.
@@ -109,7 +111,7 @@ def read_tensors(
 ) -> Iterator[TensorBytes]:
     """All tensors in the order of their files, each verified before it is handed out.
 
-    Their memory is their own and may be kept; about ``WINDOW_BYTES`` are read ahead.
+    Each has its own memory, which the caller may keep; about ``WINDOW_BYTES`` are read ahead.
 
     Raises:
         CorruptCheckpoint: a file is missing, short, long or altered; names file, place and hashes.
@@ -162,7 +164,7 @@ def _place_of(record: TensorRecord) -> tuple[str, int]:
 
 
 def _check_files(store: CheckpointStore, checkpoint: Checkpoint, manifest: Manifest) -> None:
-    """Sizes and headers of all files, before any memory is taken for what they hold."""
+    """Check the sizes and headers of all files before allocating memory for their content."""
     for_each(partial(_check_file, store, checkpoint), manifest.files)
 
 
@@ -220,7 +222,8 @@ def _read_verified(store: CheckpointStore, checkpoint: Checkpoint, span: Span) -
 
 
 def _fill(store: CheckpointStore, checkpoint: Checkpoint, span: Span, target: memoryview) -> None:
-    """Read a span and verify its pieces; once more before it counts as damaged, since the way here may have been at fault."""
+    """Read a span and verify its pieces. Retry once before reporting damage, which may have
+    happened in transit."""
     try:
         _fill_once(store, checkpoint, span, target)
     except CorruptCheckpoint:

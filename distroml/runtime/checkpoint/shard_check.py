@@ -1,6 +1,7 @@
-"""Whether a file is a certain shard, whole, told by that shard's header or by its hash alone.
+"""Verify that a file is a given shard and intact, using only that shard's header or its hash.
 
-For whoever has a shard without its checkpoint's manifest: a writer that finds one under its name, a node that keeps a copy.
+For callers that have a shard without its checkpoint's manifest: a writer that finds one under its
+name, a node that keeps a copy.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from distroml.runtime.checkpoint.shard_file import (
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore
 
 LIKELY_BYTES = 64 * 1024
-"""Most headers end before that: one question to a store that is far away instead of two."""
+"""Most headers fit in this size, so a remote store needs one request instead of two."""
 
 
 def header_of(store: CheckpointStore, path: str) -> ShardHeader:

@@ -5,11 +5,11 @@ shape and offsets of each tensor, then the data without gaps. Our metadata is on
 ``distroml``. It leaves out the generation on purpose: a step that is trained again by a later generation gives
 the same bytes, and then its shard is already there.
 
-A tensor is cut into pieces of ``PIECE_BYTES``; each has a BLAKE3 hash in the header, and the header's own SHA-256 goes
-into the manifest. So every byte is hashed exactly once, in parallel, and any tool can check any piece by itself. Of the
-bulk a core hashes several times as much per second with BLAKE3 (O'Connor et al., 2020) as with SHA-256; for the small
-rest there is the hash that every tool has. A compressed tensor is one Zstandard frame per piece; other tools see it as a
-tensor of bytes.
+A tensor is cut into pieces of ``PIECE_BYTES``; each has a BLAKE3 hash in the header, and the
+header's own SHA-256 goes into the manifest. So every byte is hashed exactly once, in parallel, and
+any tool can check any piece by itself. The data uses BLAKE3 (O'Connor et al., 2020), which is
+several times as fast per core; the small header uses SHA-256, which every tool has. A compressed
+tensor is one Zstandard frame per piece; other tools see it as a tensor of bytes.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ LENGTH = struct.Struct("<Q")
 ALIGNMENT = 64
 MAX_HEADER_BYTES = 64 * 1024 * 1024
 PIECE_BYTES = 16 * 1024 * 1024
-"""What is hashed, read, compressed and written as one; a multiple of every element's size."""
+"""The unit of hashing, reading, compression and writing; a multiple of every element's size."""
 MAX_EXPANSION = 1 << 16
-"""Bytes that one byte of a Zstandard frame may stand for; a piece of zeros has about 30,000."""
+"""Highest accepted compression ratio of a Zstandard frame; a piece of zeros reaches about
+30,000."""
 
 ITEM_BYTES = {
     "BOOL": 1, "U8": 1, "I8": 1, "I16": 2, "U16": 2, "F16": 2, "BF16": 2,
@@ -49,7 +50,7 @@ Shape = Annotated[tuple[Size, ...], Meta(max_length=64)]
 """Dimensions as read from a file; bounded, since their product is taken."""
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Blake3 = Sha256
-"""Of 256 bits too, and written alike."""
+"""Also 256 bits, in the same notation."""
 Codec = Literal["none", "zstd"]
 SHARD_FILE = r"worker_\d{1,6}(\.g\d{1,12})?\.safetensors"
 ShardFile = Annotated[str, Meta(pattern=rf"^{SHARD_FILE}\Z")]
@@ -59,7 +60,7 @@ TensorName = Annotated[str, Meta(min_length=1, max_length=1024)]
 
 
 def size_of(dtype: str, shape: tuple[int, ...]) -> int:
-    """Bytes of a tensor, or -1 where no shard holds such a dtype."""
+    """Size of a tensor in bytes, or -1 for an unsupported dtype."""
     item_bytes = ITEM_BYTES.get(dtype)
     return -1 if item_bytes is None else item_bytes * prod(shape)
 
@@ -71,7 +72,7 @@ def cuts(length: int) -> Iterator[tuple[int, int]]:
 
 
 def piece_count(length: int) -> int:
-    """How many pieces ``length`` bytes are."""
+    """Number of pieces in ``length`` bytes."""
     return -(-length // PIECE_BYTES)
 
 
@@ -90,7 +91,7 @@ class TensorBytes(Struct, frozen=True):
 
 
 class BytesEntry(Struct, frozen=True):
-    """How a compressed tensor is listed in a shard: as one of bytes."""
+    """How a compressed tensor is listed in a shard: as a byte tensor."""
 
     name: str
     size_bytes: int
@@ -138,7 +139,7 @@ class TensorPlace(Struct, frozen=True, kw_only=True):
 
     @property
     def content(self) -> tuple[str, str, tuple[int, ...], tuple[str, ...]]:
-        """What two places have in common if they hold the same tensor."""
+        """A key that is equal for two places that hold the same tensor."""
         digests = self.blake3 if self.codec == "none" else self.content_blake3
         return self.name, self.dtype, self.shape, digests
 
@@ -189,7 +190,7 @@ def _check_frames(place: TensorPlace, size: int) -> None:
 
 
 class Packed(Struct, frozen=True):
-    """What a compressed tensor is, which other tools see as bytes."""
+    """The real description of a compressed tensor, which other tools see as bytes."""
 
     codec: Codec
     dtype: str
@@ -199,7 +200,7 @@ class Packed(Struct, frozen=True):
 
 
 class ShardNote(Struct, frozen=True, kw_only=True):
-    """What a shard says of itself."""
+    """DistroML's metadata in a shard's header."""
 
     format: int = FORMAT
     job_id: str
@@ -215,7 +216,7 @@ class ShardNote(Struct, frozen=True, kw_only=True):
     packed: dict[str, Packed] = {}
     """Its compressed tensors."""
     references: tuple[TensorRecord, ...] = ()
-    """Tensors of this rank's share that did not change: in which earlier file they are."""
+    """This rank's unchanged tensors, each with the earlier file that holds it."""
     values: dict[str, Any] | None = None
     """JSON-able state; in rank 0's shard only."""
 
@@ -263,7 +264,7 @@ def encode_header(tensors: Sequence[TensorBytes | BytesEntry], note: ShardNote) 
 
 
 def header_length(prefix: bytes) -> int:
-    """Bytes of the whole header, told by the first ``LENGTH.size`` bytes of the file.
+    """Bytes of the whole header, read from the first ``LENGTH.size`` bytes of the file.
 
     Raises:
         ValueError: too short, or a length no shard has.
@@ -331,14 +332,15 @@ def _places(
 
 
 class UnknownFormat(ValueError):
-    """The format is that of another version, which says nothing against the bytes."""
+    """Another version wrote the file; this does not mean that it is corrupt."""
 
 
 class _Format(Struct, frozen=True):
     format: int
 
 
-# Made here, once: threads read headers side by side, and two that first meet a Struct of Structs at the same time can crash in msgspec.
+# Created once at import: threads read headers concurrently, and msgspec can crash if two of them
+# first decode a nested Struct at the same time.
 _header_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _metadata_decoder = msgspec.json.Decoder(dict[str, str])
 _note_decoder = msgspec.json.Decoder(ShardNote)
@@ -347,11 +349,11 @@ _format_decoder = msgspec.json.Decoder(_Format)
 
 
 def check_format(data: bytes, expected: int, what: str) -> None:
-    """Check the field ``format`` before anything else of a JSON object is believed.
+    """Check a JSON object's ``format`` field before trusting anything else in it.
 
     Raises:
-        UnknownFormat: it is another one.
-        ValueError: the JSON is none; msgspec's errors are ValueErrors too.
+        UnknownFormat: the format is not ours.
+        ValueError: the JSON is invalid; msgspec's errors are ValueErrors too.
         RecursionError: it is nested too deeply.
     """
     told = _format_decoder.decode(data).format

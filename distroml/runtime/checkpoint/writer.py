@@ -51,10 +51,11 @@ class ShardWriter:
 
     Args:
         on_durable: called in the writing thread when a shard is fsynced under its final name.
-        on_abandoned: called in the writing thread with (identity, step, reason) when it was given up.
-        base: called in the writing thread with (identity, step): tensors of an earlier checkpoint that the shard may refer
-            to; None: it refers to none.
-        scattered: as of ``file_names``.
+        on_abandoned: called in the writing thread with (identity, step, reason) when it was given
+            up.
+        base: called in the writing thread with (identity, step): tensors of an earlier checkpoint
+            that the shard may refer to; None: it refers to none.
+        scattered: see ``file_names``.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class ShardWriter:
         self._thread: threading.Thread | None = None
         self._toucher: threading.Thread | None = None
         self._enough = threading.Event()
-        """Tells the toucher that the buffer is needed now."""
+        """Tells the pre-faulting thread that the buffer is needed now."""
         self.durable: tuple[int, int] | None = None
         """Generation and step of the newest shard that is durable."""
 
@@ -99,7 +100,8 @@ class ShardWriter:
         return self._buffer[:size_bytes]
 
     def make_room(self, size_bytes: int) -> None:
-        """Have ``buffer`` ready in the background, so that its first use costs no more than the later ones."""
+        """Allocate and pre-fault ``buffer`` in the background, so that its first use costs no more
+        than the later ones."""
         if self.busy or len(self._buffer) >= size_bytes:
             return
         buffer = self.buffer(size_bytes)
@@ -176,7 +178,7 @@ class ShardWriter:
 
     def _store_shard(self, me: ShardIdentity, step: int, shard: Assembly) -> str:
         backoff_s = FIRST_BACKOFF_S
-        own = _own_name(me.rank)  # of all attempts: an earlier one may have made the file
+        own = _own_name(me.rank)  # shared by all attempts: an earlier one may have made the file
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
                 return self._put(me, step, shard, own)
@@ -201,7 +203,7 @@ class ShardWriter:
             path = f"{directory}/{file}"
             if not exists(self._store, path):
                 if file not in names:
-                    continue  # elsewhere it may be taken
+                    continue  # the name may be taken on another node
                 if self._create(path, shard):
                     return file
             shard.hash()
@@ -210,7 +212,7 @@ class ShardWriter:
         raise StoreError(f"{directory}/{file} exists with other bytes.")
 
     def _create(self, path: str, shard: Assembly) -> bool:
-        """Make the file; False where there is one by now."""
+        """Create the file; False if it already exists."""
         if not isinstance(self._store, StagingStore):
             shard.hash()
             return self._store.put_if_absent(path, shard.parts()).created
@@ -223,7 +225,8 @@ class ShardWriter:
 def _own_name(rank: int) -> str:
     """A name that no other writer takes, for stores that may let two of them have the same one.
 
-    It looks like that of a generation, so every version reads it; none has a number so high.
+    It looks like a generation's name, so every version can read it, but no real generation has so
+    high a number.
     """
     return f"worker_{rank}.g{secrets.randbelow(9 * 10**11) + 10**11}.safetensors"
 

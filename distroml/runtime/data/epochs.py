@@ -11,12 +11,12 @@ from msgspec import Struct
 from distroml.reports import DataCursor
 
 MAX_KEPT_ENDS = 1024
-"""Most epochs whose end is remembered. Nobody goes back further than to the newest checkpoints."""
+"""Limit on remembered epoch ends. A run never rolls back past its newest checkpoints."""
 _ENDS, _FORGOTTEN = "epoch_ends", "epochs_forgotten"
 
 
 class EpochEnds(Struct, frozen=True):
-    """The steps with which epochs began after others had ended."""
+    """The steps at which epochs ended."""
 
     steps: tuple[int, ...] = ()
     """Steps completed at the end of each epoch, in order."""
@@ -24,7 +24,7 @@ class EpochEnds(Struct, frozen=True):
     """Epochs that ended before the first of them."""
 
     def add(self, steps_done: int) -> EpochEnds:
-        """With the end of an epoch after ``steps_done`` steps; the same again changes nothing."""
+        """Return a copy with an epoch end after ``steps_done`` steps. Idempotent."""
         if self.steps and steps_done <= self.steps[-1]:
             return self
         steps = (*self.steps, steps_done)
@@ -49,5 +49,5 @@ class EpochEnds(Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> EpochEnds:
-        """Undo ``values``."""
+        """Inverse of ``values``."""
         return cls(tuple(values.get(_ENDS, ())), values.get(_FORGOTTEN, 0))

@@ -67,7 +67,8 @@ def rank_slice(count: int, rank: int, world_size: int, least: int = 1) -> tuple[
     Over all ranks the shares follow each other without gap or overlap. Those that are not empty differ by at most one.
 
     Args:
-        least: items of a share that is not empty, as far as there are so many; then the last ranks have none.
+        least: minimum size of a non-empty share, if there are that many items; the last ranks may
+            then get none.
     """
     holders = max(1, min(world_size, count // least))
     if rank >= holders:
@@ -87,8 +88,8 @@ class Schedule(Struct, frozen=True):
     drop_last: bool = False
     """Leave out what does not fill a batch."""
     least: int = 1
-    """Samples that the model needs at a time: fewer are never alone in a share, nor in the last batch of an epoch, which
-    takes them as well."""
+    """Minimum number of samples that the model needs at a time. No share is smaller, and a smaller
+    remainder at the end of an epoch is merged into its last batch."""
 
     @property
     def batches_per_epoch(self) -> int:

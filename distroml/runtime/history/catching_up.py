@@ -1,8 +1,8 @@
-"""Whether this node has what others recorded of a job while it was away, before somebody reads that.
+"""Before a job's history is read, fetches what other nodes recorded while this one was away.
 
-A node that comes back, or was cut off, lacks what was recorded meanwhile, and a series with a hole in it looks like a
-whole one. So who reads a job for the first time since a link came up asks the peer how much that one has of it, and
-waits until this node has it too. From then on the peer's news come by themselves.
+A node that was down or partitioned lacks what was recorded meanwhile, and a series with a gap looks
+complete. So the first read of a job after a link comes up asks the peer how much it has, and waits
+until this node has as much. From then on the peer pushes new records.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ class _Comparison(Struct):
     """A peer's answer about a job."""
 
     number: int
-    """Comes back with the answer: that to an earlier question may have been half read before this one was asked."""
+    """Request id, echoed in the reply: the reply to an earlier request may still be arriving."""
     asked_s: float | None = None
     """When the question was sent."""
     due: dict[StreamKey, int] = {}
     """By stream: the sequence number after its newest record there."""
     told: bool = False
-    """Whether that was all."""
+    """Whether the reply is complete."""
     lacked: float = math.inf
-    """Records that were missing when a reader had waited for too long."""
+    """Number of records still missing when a reader timed out."""
 
 
 class CatchingUp:
@@ -44,7 +44,7 @@ class CatchingUp:
 
     Args:
         peers: those that are connected.
-        ask: asks a peer how much it has of a job, with the number of the question; False where it cannot.
+        ask: asks a peer how much it has of a job, with the request id; False if it cannot be sent.
         lacks: how many records of a stream cannot be read here yet, up to a sequence number.
         clock: monotonic seconds.
     """
@@ -83,7 +83,8 @@ class CatchingUp:
                     await self._news.wait()
 
     def _waiting(self, job_id: str) -> list[str]:
-        """The connected peers whose comparison is not over; those that have not told yet are asked."""
+        """The connected peers whose comparison is unfinished. Asks those that have not
+        replied yet."""
         waiting = []
         for peer in self._peers():
             if job_id in self._over.get(peer, ()):
@@ -109,7 +110,8 @@ class CatchingUp:
         return sum(self._lacks(*due) for due in comparison.due.items())
 
     def _let_go(self, waiting: Iterable[str], job_id: str) -> None:
-        """Let a reader continue that has waited for long enough. Later ones wait only where that helps."""
+        """Release a reader that has timed out. Later readers wait only if there has been
+        progress."""
         for peer in waiting:
             comparison = self._open[peer, job_id]
             lacking = self._lacking(comparison)
@@ -123,7 +125,7 @@ class CatchingUp:
         self._over.setdefault(peer, set()).add(job_id)
 
     def take(self, peer: str, heads: Heads) -> None:
-        """A peer told how much it has of some streams, and of some jobs maybe that this is all."""
+        """Record a peer's stream heads, and the jobs for which its reply is complete."""
         for span in heads.spans:
             comparison = self._open.get((peer, span.key.job_id))
             if comparison is not None:
@@ -135,11 +137,11 @@ class CatchingUp:
         self._news.set()
 
     def written(self) -> None:
-        """Records can be read now that could not before."""
+        """Called when new records have become readable."""
         self._news.set()
 
     def link_changed(self, peer: str) -> None:
-        """The link with a peer came up or went down: what it said before says nothing of what follows."""
+        """The link with a peer came up or went down: its earlier replies are stale."""
         self._over.pop(peer, None)
         for key in [key for key in self._open if key[0] == peer]:
             del self._open[key]

@@ -1,9 +1,10 @@
-"""Brings the history that each node originates to all others, and back from them.
+"""Replicates each node's history to all other nodes.
 
-Push: what this node has just written of its own streams goes to every connected peer, once, without a queue that
-could grow: who misses it sees the hole and pulls. Pull: when a link comes up and every few seconds, nodes compare
-digests of jobs, then heads where those differ, and ask for what they lack in bounded chunks. So a voter that was
-down catches up, and what a dead node's streams reached anywhere reaches everybody.
+Push: what this node has just written of its own streams goes to every connected peer, once, without
+a queue that could grow: a peer that misses it sees the gap and pulls. Pull: when a link comes up
+and every few seconds, nodes compare digests of jobs, then heads where those differ, and ask for
+what they lack in bounded chunks. So a voter that was down catches up, and a dead node's records
+reach all nodes if they reached any.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ TICK_S = 0.25
 COMPARE_EVERY_S = 2.0
 """Time between comparisons of digests with each peer."""
 RECENT_JOBS = 16
-"""Compared every time; the rest in turn."""
+"""Recent jobs that are in every comparison; the others take turns."""
 MAX_OPENS = 32
 """Jobs read from disk for one comparison."""
 
@@ -57,12 +58,13 @@ class Links(Protocol):
 
 
 class HistoryReplicator:
-    """Keeps ``store`` and those of the peers alike. ``start`` and ``close`` it, or drive it by ``tick``.
+    """Keeps ``store`` and those of the peers in sync. ``start`` and ``close`` it, or drive it by
+    ``tick``.
 
     Args:
         name: of this node.
         peers: names of the nodes to exchange history with (this node's own is ignored).
-        known_jobs: ids of the jobs that exist by the replicated state; others are refused.
+        known_jobs: ids of the jobs that exist in the replicated state; others are refused.
         clock: monotonic seconds.
     """
 
@@ -162,8 +164,8 @@ class HistoryReplicator:
     def sweep(self) -> list[str]:
         """Delete the history of all jobs that are not known, and return their ids.
 
-        Only to be called when this node has applied all that is committed: jobs may have been removed while it
-        was down, but before it has caught up it does not know the others either.
+        Call this only once the node has applied all committed entries: jobs may have been removed
+        while it was down, but until it has caught up, jobs that still exist may be unknown too.
         """
         known = self._known_jobs()
         unknown = [job_id for job_id in self._store.jobs() if job_id not in known]

@@ -1,9 +1,10 @@
 """Where a reader of a job's history stands, as a token that any node understands.
 
-A ``Position`` says for each stream which record comes next; its token is opaque to clients and means the same at
-every node, since sequence numbers do. Size is bounded: the oldest generations are *folded* (only a number remains)
-once they are read to the end, and by force beyond ``MAX_POSITIONS`` streams. What still arrives of a folded
-generation, from a node that was away, is not delivered to that reader any more.
+A ``Position`` says for each stream which record comes next; its token is opaque to clients and
+means the same at every node, since sequence numbers do. Size is bounded: the oldest generations are
+*folded* (only a number remains) once they are read to the end, and by force beyond
+``MAX_POSITIONS`` streams. Late records of a folded generation, from a node that was away, are not
+delivered to that reader.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from distroml.runtime.history.records import KINDS, MAX_GENERATION, MAX_RANK, Id
 MAX_TOKEN_CHARACTERS = 32 * 1024
 """A job of 16 ranks stays under 1 KiB; only one of hundreds of ranks comes near the limit."""
 MAX_POSITIONS = 1024
-"""Streams whose position a token tells exactly; more are folded, oldest generation first."""
+"""Streams whose position a token records exactly; more are folded, oldest generation first."""
 KEPT_GENERATIONS = 4
 """The newest generations are never folded just because they are read to the end."""
 VERSION = 1
@@ -54,12 +55,13 @@ _decoder = msgspec.msgpack.Decoder(_Token)
 
 @dataclass(slots=True)
 class RunPosition:
-    """The part of a position that is of one run."""
+    """The part of a position that belongs to one run."""
 
     floor: int = 0
     """Generations below this one were read completely."""
     generations: dict[int, tuple[dict[int, int], ...]] = field(default_factory=dict)
-    """By number, as the token has them: a token is made for each record that a client is told."""
+    """By generation, already in the token's layout, because a token is made for every record sent
+    to a client."""
 
     def fold(self, oldest: int) -> int:
         """Mark the oldest generation as read. Returns how many streams it named."""
@@ -69,12 +71,13 @@ class RunPosition:
 
 @dataclass(slots=True)
 class Position:
-    """The next record that a reader wants of each stream of a job; a stream that is not named, from its start."""
+    """For each stream of a job, the next record that a reader wants. Unlisted streams are read from
+    the start."""
 
     job_id: str
     runs: dict[str, RunPosition] = field(default_factory=dict)
     _has_new_generation: bool = field(default=True, init=False, compare=False)
-    """Since ``fold`` looked for old ones."""
+    """Whether a generation was added since ``fold`` last ran."""
 
     @classmethod
     def at(cls, job_id: str, next_seqs: Mapping[StreamKey, int]) -> Position:
@@ -108,7 +111,7 @@ class Position:
         generations[key.generation][_PLACE_OF_KIND[key.kind]][key.rank] = next_seq
 
     def streams(self) -> int:
-        """How many are named."""
+        """Number of streams listed."""
         return sum(
             len(of_kind)
             for run in self.runs.values()
@@ -117,7 +120,7 @@ class Position:
         )
 
     def foldable(self) -> bool:
-        """Whether ``fold`` could make it smaller; at little cost, if it could not."""
+        """Whether ``fold`` could shrink it; cheap if the answer is no."""
         held = [len(run.generations) for run in self.runs.values()]
         has_old = self._has_new_generation and max(held, default=0) > KEPT_GENERATIONS
         return has_old or (sum(held) > 1 and self.streams() > MAX_POSITIONS)

@@ -21,12 +21,13 @@ from distroml.runtime.history.subscriptions import Subscription, Written
 REPLAY_BYTES_PER_S = 16 * 1024 * 1024
 """Bound on what one follower reads from disk, so that many cannot starve the node."""
 FIRST_ROUND_BYTES = 16 * 1024
-"""Read from disk in one go, all streams of a generation together: little at first, for those who want a page."""
+"""Read from disk in one go, all streams of a generation together: little at first, for readers that
+want only one page."""
 ROUND_BYTES = 256 * 1024
 """Bound of later rounds; each is twice the one before."""
 MIN_CHUNK_BYTES = 2 * 1024
 STREAMS_PER_TURN = 64
-"""Read from disk before others get their turn: a few ms."""
+"""Streams read from disk before yielding to the event loop: a few ms."""
 
 
 class Entry(NamedTuple):
@@ -52,8 +53,8 @@ def merge_ready(
     """Take from ``buffers`` what can be delivered in order of time.
 
     Args:
-        more: streams of which later records are still unread; nothing after the last one buffered of each of
-            these may be delivered yet.
+        more: streams that have unread records. Nothing later than the last buffered record of any
+            of them may be delivered yet.
     """
     until = min(
         (buffer[-1].at for key, buffer in buffers.items() if key in more and buffer),
@@ -94,17 +95,18 @@ class Follower:
         self._round_bytes = FIRST_ROUND_BYTES
 
     def caught_up(self) -> bool:
-        """Whether all that the store has was taken."""
+        """Whether every stored record has been delivered."""
         return not self._ready and not self._unread()
 
     def cursor(self) -> str:
-        """A token to go on from behind the last entry taken, at any node."""
+        """A token that resumes after the last delivered entry, on any node."""
         if self._position.foldable():
             self._position.fold(self._store.heads(self._position.job_id), self._kinds)
         return self._position.token()
 
     async def batch(self, timeout_s: float | None = None) -> list[Entry]:
-        """All entries that can be had at once, waiting up to ``timeout_s`` for the first; [] after that or at the end."""
+        """All entries available now, waiting up to ``timeout_s`` for the first; [] on timeout or at
+        the end."""
         await self._fill(timeout_s)
         return [self._take() for _ in range(len(self._ready))]
 
@@ -236,7 +238,7 @@ class Follower:
             buffer.append(_Buffered(at, key, seq, record))
         if records or self._store.first_seq(key) > reach:
             self._reach[key] = reach + len(records)
-        else:  # the file cannot be read now: better to go on without than to spin
+        else:  # the file is unreadable now: skip it rather than spin
             self._reach[key] = max(reach, head)
         return sum(map(len, records))
 
@@ -252,7 +254,7 @@ def follow(
     """Follow a job from a cursor, from its beginning, or from now on.
 
     Raises:
-        InvalidRequest: the cursor is none, or one of another job.
+        InvalidRequest: the cursor is invalid or belongs to another job.
         TooManyRequests: later, from the first wait, if this node serves too many streams.
     """
     if cursor is not None:

@@ -1,7 +1,7 @@
-"""Which jobs a node holds history of, on disk: how large each is, when it was last written, which had to make room.
+"""The jobs whose history a node has on disk: their sizes, last writes and evictions.
 
-On disk: ``<directory>/<job_id>/``; an empty ``<job_id>.evicted`` remembers a job whose history had to make room, a
-``<job_id>.removed`` is on its way out.
+On disk: ``<directory>/<job_id>/``; an empty ``<job_id>.evicted`` remembers a job whose history was
+evicted, a ``<job_id>.removed`` is being deleted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Holdings:
 
     Args:
         directory: made if missing.
-        doom: has files or directories removed in the background.
+        doom: removes files or directories in the background.
         clock: Unix seconds.
     """
 
@@ -57,7 +57,7 @@ class Holdings:
             self.let_go(job_id)  # died between the mark and the removal
 
     async def measure(self) -> None:
-        """Learn how large each job is; one whose size becomes known meanwhile keeps that."""
+        """Measure each job's size, without overwriting sizes that became known meanwhile."""
         sizes = await asyncio.to_thread(retention.measure, self._directory, list(self.touched))
         for job_id, size in sizes.items():
             if job_id in self.touched and job_id not in self.sizes:
@@ -83,13 +83,13 @@ class Holdings:
         self.sizes[job_id] = size_bytes
 
     def mark_evicted(self, job_id: str) -> None:
-        """Remember that a job had to make room; ``let_go`` then removes its files."""
+        """Remember that a job was evicted; ``let_go`` then removes its files."""
         with contextlib.suppress(OSError):  # then it is forgotten at the next start
             (self._directory / f"{job_id}{EVICTED}").mkdir(exist_ok=True)
         self.evicted.add(job_id)
 
     def forget_eviction(self, job_id: str) -> None:
-        """The job itself is gone, so nobody will ask."""
+        """Drop the eviction mark of a job that no longer exists."""
         if job_id in self.evicted:
             self.evicted.discard(job_id)
             self._doom([self._directory / f"{job_id}{EVICTED}"])

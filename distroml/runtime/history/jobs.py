@@ -31,9 +31,9 @@ class JobHistory:
     floors: dict[str, int] = field(default_factory=dict)
     """Per run: the oldest generation that is kept."""
     outlines: dict[StreamKey, int] = field(default_factory=dict)
-    """Bytes of what is kept of metrics that had to make room (``outline``), as last measured."""
+    """Last measured size of each outline of evicted metrics (``outline``)."""
     unmeasured: set[StreamKey] = field(default_factory=set)
-    """Whose outlines were written since."""
+    """Streams whose outlines have been written since they were measured."""
     size_bytes: int = 0
 
     @property
@@ -54,7 +54,7 @@ class JobHistory:
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=DIGEST_BYTES).digest()
 
     def raise_floor(self, limit: int) -> list[Stream]:
-        """Take out the streams of the oldest generations until there are ``limit``; returns them.
+        """Remove the streams of the oldest generations until ``limit`` are left; returns them.
 
         The newest generation always stays. On disk the new floor comes first, so that nothing below it returns.
         """

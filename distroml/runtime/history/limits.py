@@ -1,4 +1,4 @@
-"""Which records make room for newer ones: rules over sizes and ages, and the measuring of a directory."""
+"""Which records are evicted: rules about size and age, and measuring a directory."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.streams import Stream
 
 OUTLINES_PART = 4
-"""Outlines of dropped metrics take no more than one part in so many of a job's room."""
+"""Outlines of dropped metrics may use at most 1/N of a job's quota."""
 
 
 class HistoryLimits(Struct, frozen=True, kw_only=True):
     """What a node's history may occupy."""
 
     segment_bytes: int = 512 * 1024
-    """Size at which a stream goes on in a new file: the grain in which old records are dropped."""
+    """Size at which a stream rolls over to a new file; old records are dropped in units of this
+    size."""
     log_stream_bytes: int = 8 * 1024 * 1024
     metric_stream_bytes: int = 64 * 1024 * 1024
     job_bytes: int = 256 * 1024 * 1024
@@ -68,7 +69,8 @@ def trim(
 
 
 def surplus_outlines(job: JobHistory, limits: HistoryLimits) -> list[StreamKey]:
-    """Whose outlines go because all of them together take too much of a job's room: the oldest generations'."""
+    """The streams whose outlines must be dropped to fit the job's quota, oldest generations
+    first."""
     over_bytes = sum(job.outlines.values()) - limits.job_bytes // OUTLINES_PART
     chosen: list[StreamKey] = []
     for key in sorted(job.outlines, key=lambda key: (key.generation, -key.rank, key.run_id)):
@@ -85,7 +87,8 @@ def to_evict(
     active: Collection[str],
     excess_bytes: int,
 ) -> list[str]:
-    """Jobs to let go to free ``excess_bytes``: finished ones, the longest untouched first; then active ones.
+    """Jobs to evict to free ``excess_bytes``: finished ones, the longest untouched first; then
+    active ones.
 
     The most recently written job of all is never among them.
     """

@@ -1,7 +1,8 @@
-"""The newest values of each job's metrics, as lists of jobs show them: from memory, whatever was recorded.
+"""The newest values of each job's metrics, for job lists. Served from memory, however long the
+history is.
 
-What was recorded before this node began, or had to make room in memory, is read from the ends of the job's streams
-when somebody asks for it.
+Values recorded before this node started, or evicted from memory, are read on demand from the ends
+of the job's streams.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.history.subscriptions import Written
 
 MAX_JOBS = 1024
-"""Most jobs held in memory, those that were recorded last."""
+"""Limit on jobs held in memory; the most recently recorded are kept."""
 MAX_NAMES = 256
-"""Of one job, the first ones told: as many as four of its records may have."""
+"""Limit on metric names per job (four full records' worth); the first ones reported are kept."""
 READ_RECORDS = 1024
-"""Read of a job's end, of the newest generations: about 2 ms. A metric that came before them is left out."""
+"""Records read from the end of a job's newest generations: about 2 ms. Metrics seen only earlier
+are left out."""
 
 
 class Newest(Struct, frozen=True):
@@ -74,17 +76,17 @@ class _Told:
 
 
 class NewestValues:
-    """Listens to ``store`` and remembers what was told last of each job."""
+    """Listens to ``store`` and remembers each job's newest values."""
 
     def __init__(self, store: HistoryStore) -> None:
         self._store = store
         self._jobs: dict[str, _Told] = {}
         self._unread = set(store.jobs()[:MAX_JOBS])
-        """Those that would be in memory if this node had not begun anew."""
+        """Jobs that would be in memory if this node had not restarted."""
         store.listen(self._on_written)
 
     def known(self, job_id: str) -> Newest:
-        """From memory alone; nothing where the job is not there."""
+        """A job's newest values from memory only; empty if it is not cached."""
         told = self._jobs.get(job_id)
         return told.newest() if told else Newest()
 
@@ -92,7 +94,7 @@ class NewestValues:
         """From memory, or else from disk.
 
         Args:
-            one_of_many: leave those on disk that were recorded long ago: to read thousands takes seconds.
+            one_of_many: skip the disk for jobs recorded long ago: reading thousands takes seconds.
         """
         if job_id not in self._jobs and (job_id in self._unread or not one_of_many):
             newest = self._read(job_id).newest()

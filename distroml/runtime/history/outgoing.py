@@ -1,6 +1,7 @@
 """What a node has just written of its own streams, on its way to the peers.
 
-Bounded by forgetting: a push that is dropped here or by a link is noticed by the receiver as a hole, and pulled.
+The queue is bounded by dropping: a push that is dropped here or by a link is noticed by the
+receiver as a hole, and pulled.
 """
 
 from __future__ import annotations

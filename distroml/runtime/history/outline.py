@@ -1,8 +1,9 @@
-"""The outline of a stream of metrics: what stays of its oldest records once they have made room.
+"""The outline of a metrics stream: a downsampled summary of its evicted records.
 
-Of each metric it has the lowest and the highest value in each stretch of steps, so a plot keeps its shape however long a
-job runs. Stretches end at fixed steps and become longer as the stream does. So folding records in again changes nothing: a
-process may die between any two lines here. It is one file beside the segments, which older versions leave alone.
+It keeps each metric's minimum and maximum in each stretch of steps, so a plot keeps its shape
+however long a job runs. Stretches end at fixed steps and grow with the stream. Folding records in
+is therefore idempotent, and a crash at any point is safe. The outline is one file beside the
+segments, which older versions ignore.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from distroml.runtime.history.records import (
 from distroml.runtime.history.segments import encode_frames, frames, parse_name, records_of
 
 STRETCHES: Final = 1024
-"""At most, of one stream; a plot has 1,000 points by default."""
+"""Limit per stream; a plot has 1,000 points by default."""
 LEAST_STRETCH: Final = 32
-"""Steps; with fewer, little would be saved."""
+"""Shortest stretch, in steps; shorter ones would save little."""
 MAX_BYTES: Final = 512 * 1024
-"""Of one outline; with many metrics its stretches are longer."""
+"""Size limit of one outline; with many metrics its stretches are longer."""
 MAX_NAMES: Final = 64
-"""Metrics that are kept, the first ones that were told."""
+"""Limit on metrics in an outline; the first ones reported are kept."""
 _ID: Final = ID_PATTERN.removeprefix("^").removesuffix(r"\Z")
 _NAME: Final = re.compile(rf"outline\.({_ID})\.(\d{{1,10}})\.(\d{{1,5}})\Z")
 
@@ -44,7 +45,7 @@ def outline_path(directory: Path, key: StreamKey) -> Path:
 
 
 def stream_of(job_id: str, name: str) -> StreamKey | None:
-    """Whose outline a file is; None for any other file."""
+    """The stream that an outline file belongs to; None for any other file."""
     match = _NAME.match(name)
     return match and StreamKey(job_id, match[1], int(match[2]), int(match[3]), "metrics")
 
@@ -52,10 +53,10 @@ def stream_of(job_id: str, name: str) -> StreamKey | None:
 def thin_out(records: Iterable[MetricRecord], longer: int = 1) -> list[MetricRecord]:
     """The records with the lowest and the highest value of each metric in each stretch of steps, with these values alone.
 
-    Kept are also the first value of a stretch that is not finite, and the last one of all.
+    The first non-finite value of each stretch and the very last value are kept too.
 
     Args:
-        longer: how many times as long as need be the stretches are; a power of two.
+        longer: factor by which stretches exceed the minimum length; a power of two.
     """
     by_step: dict[int, MetricRecord] = {}
     names: dict[str, None] = {}
@@ -115,7 +116,8 @@ def _extremes(
 
 
 def fold(path: Path, gone: Sequence[Path], told: Sequence[bytes] = ()) -> None:
-    """Add to an outline what is in segments that are to be removed, and what another node has told of older records.
+    """Add to an outline the segments about to be removed, and older records received from another
+    node.
 
     Raises:
         OSError: the outline cannot be written; it is as before.
@@ -137,7 +139,7 @@ def fold(path: Path, gone: Sequence[Path], told: Sequence[bytes] = ()) -> None:
 
 
 def read_outline(path: Path) -> list[bytes]:
-    """The records of an outline, by step; none where there is none."""
+    """The records of an outline, by step; empty if it does not exist."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -146,9 +148,9 @@ def read_outline(path: Path) -> list[bytes]:
 
 
 def read_before(directory: Path, key: StreamKey, first_seq: int) -> list[bytes]:
-    """What is known of the records of a stream before ``first_seq``, whose segments may be on their way out.
+    """What remains of a stream's records before ``first_seq``, including segments awaiting removal.
 
-    These are read first: they are removed once they are in the outline.
+    The segments are read first, because they are removed once they are in the outline.
     """
     leaving: list[bytes] = []
     pattern = f"metrics.{key.run_id}.{key.generation}.{key.rank}.*.seg"

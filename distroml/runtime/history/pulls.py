@@ -1,4 +1,5 @@
-"""What peers have more of than this node, and what it asks of whom: the pulling half of ``replication``."""
+"""Tracks which peers have records that this node lacks, and requests them: the pull half of
+``copying``."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ PULL_TIMEOUT_S = 5.0
 SKIP_AFTER_S = 10.0
 """How long to look for records that a peer has dropped, before going on without them."""
 MAX_OFFERS = 2048
-"""Remembered per peer; what is beyond comes up again at the next comparison."""
+"""Limit on offers remembered per peer; the rest are found again by the next comparison."""
 
 
 @dataclass(slots=True)
@@ -43,9 +44,9 @@ class Pulls:
 
     Args:
         urgent: ids of jobs that somebody waits for.
-        known_jobs: ids of the jobs that exist by the replicated state; others are refused.
+        known_jobs: ids of the jobs that exist in the replicated state; others are refused.
         reachable: names of the peers that are connected.
-        send: sends a pull to a peer; False where it cannot.
+        send: sends a pull to a peer; False if it cannot.
         clock: monotonic seconds.
     """
 
@@ -72,7 +73,7 @@ class Pulls:
         self._next_pull = 1
 
     def note(self, peer: str, span: Span) -> None:
-        """Remember that ``peer`` has more of a stream, or that it has not."""
+        """Record whether ``peer`` has more of a stream than this node."""
         offers = self._offers.setdefault(peer, {})
         wanted = self._wanted(span.key)
         if wanted is None or span.next <= wanted:
@@ -116,7 +117,7 @@ class Pulls:
                 self._in_flight[number] = _InFlight(peer, by_key, now + PULL_TIMEOUT_S)
 
     def take(self, peer: str, message: Records) -> None:
-        """Records came: those that were asked for, or (number 0) what ``peer`` has just written itself."""
+        """Handle incoming records: the reply to a pull, or (number 0) a push from ``peer``."""
         pull = self._in_flight.get(message.number)
         if pull is not None and pull.peer != peer:
             pull = None
@@ -137,7 +138,7 @@ class Pulls:
                 del offers[key]
 
     def link_changed(self, peer: str) -> None:
-        """The link with ``peer`` came up or went down: what it said and was asked for is void."""
+        """The link with ``peer`` came up or went down: discard its offers and pending pulls."""
         self._offers.pop(peer, None)
         for number in [n for n, pull in self._in_flight.items() if pull.peer == peer]:
             self._end(number, answered=False)
@@ -145,7 +146,8 @@ class Pulls:
     def _wanted(self, key: StreamKey) -> int | None:
         """The next sequence number that this node lacks; None for what it does not keep.
 
-        A job that is not known here yet is asked for by the first comparison after it is.
+        A job that is still unknown here is requested by the first comparison after it becomes
+        known.
         """
         return self._store.wanted(key) if key.job_id in self._known_jobs() else None
 
@@ -163,7 +165,8 @@ class Pulls:
         self._counts.pulled += self._store.next_seq(key) - before
 
     def _end(self, number: int, answered: bool) -> None:
-        """Without an answer of use the peer's offers count as withdrawn until it makes them again."""
+        """Finish a pull. Without a useful reply, the peer's offers are dropped until it repeats
+        them."""
         pull = self._in_flight.pop(number)
         if not answered:
             offers = self._offers.get(pull.peer, {})

@@ -1,9 +1,10 @@
 """What the API asks of history: metric series, latest values, log lines.
 
-``HistoryQueries`` keeps an index of decoded metrics in memory, per job and rank, that grows with each question by
-what was written since; the first question about a long job reads all of it, in small portions between which the
-event loop goes on. Where indexes take too much, those that were not asked for lately are thinned: enough for any plot of a
-whole job. A closer look at a part reads all of it once more. Logs are read from the end.
+``HistoryQueries`` keeps an in-memory index of decoded metrics per job and rank, which each query
+extends with newly written records. The first query on a long job reads all of it, yielding to the
+event loop between small portions. If the indexes grow too large, the least recently used are
+downsampled, which is still enough to plot a whole job; zooming in then reads the job again. Logs
+are read from the end.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ INDEX_POINTS = 4_000_000
 THINNED_POINTS = 16_384
 """Points that are left of a metric when its index is thinned: more than any answer has."""
 RECORDS_PER_TURN = 500
-"""Decoded at once where they come from an outline."""
+"""Outline records decoded before yielding to the event loop."""
 COLUMN_POINTS = 30
-"""What a column is charged on top of its points: it takes about 700 bytes before there is one."""
+"""Overhead of a column, in points: an empty one takes about 700 bytes."""
 MAX_NAMES = 1024
-"""Metrics of one rank that are indexed, and of a job that are told of, the first ones that are found: user code may
-make new names in each step."""
+"""Limit on metrics indexed per rank and reported per job; the first ones found are kept. User code
+may invent new names in every step."""
 LAST_STEP = 2**62
 
 
@@ -54,8 +55,8 @@ class MetricSeries(Struct, frozen=True, kw_only=True):
     total: int
     """Points in the range before thinning."""
     whole_from_step: int = 0
-    """The first step of the range from which on all points were kept; of older ones the extremes were, if anything. 0: all
-    of the range is whole."""
+    """The first step of the range from which all points were kept; before it at most the extremes
+    remain. 0 means that the whole range is complete."""
 
 
 class LogLine(Struct, frozen=True):
@@ -83,7 +84,7 @@ class _RankIndex:
     reached: dict[StreamKey, int] = field(default_factory=dict)
     columns: dict[str, dict[StreamKey, Column]] = field(default_factory=dict)
     whole_from: dict[StreamKey, int] = field(default_factory=dict)
-    """The first step of each stream that is kept whole, where older ones had to make room."""
+    """For each stream with evicted records, the first step from which it is complete."""
     complete: bool = True
     """False where there were more than ``MAX_NAMES``."""
     points: int = 0
@@ -118,12 +119,13 @@ class HistoryQueries:
     ) -> MetricSeries:
         """One metric over the steps of a job, merged over generations (``series.merge``) and thinned (``series.thin``).
 
-        Rank 0 tells what the ranks know together. If it is lost with what it told last, another rank tells that again
-        in the next generation.
+        Rank 0 reports the values that all ranks share. If it is lost along with its last records,
+        another rank reports them again in the next generation.
 
         Args:
             to_step: the last step asked for; None: all.
-            rank: whose; None: the lowest one's that told of a step, in the newest generation that did.
+            rank: the rank to read; None: for each step, the lowest rank that reported it in the
+                newest generation that did.
 
         Raises:
             InvalidRequest: ``max_points`` is not 1 to ``MAX_POINTS``.
@@ -147,8 +149,8 @@ class HistoryQueries:
         )
 
     async def latest_metrics(self, job_id: str) -> tuple[dict[str, MetricPoint], bool]:
-        """The newest value of each metric, of the lowest rank that has it, by name; and whether none was left out,
-        beyond ``MAX_NAMES``.
+        """The newest value of each metric by name, from the lowest rank that has it, and whether
+        all fit within ``MAX_NAMES``.
 
         These are all metrics that rank 0 ever reported, and what others last reported.
         """
@@ -163,7 +165,7 @@ class HistoryQueries:
         return dict(sorted(latest.items())), complete
 
     async def _named(self, job_id: str) -> tuple[dict[str, list[Column]], bool]:
-        """Columns by metric: of the lowest rank in full; of others their last record only."""
+        """Columns by metric: complete for the lowest rank, only the last record for the others."""
         named: dict[str, list[Column]] = {}
         complete = True
         ranks = self._ranks(job_id)
@@ -223,7 +225,7 @@ class HistoryQueries:
             await asyncio.sleep(0)
 
     async def _index_outline(self, index: _RankIndex, key: StreamKey) -> None:
-        """What is left of records that made room before they were indexed."""
+        """Index the outline of records that were evicted before they could be indexed."""
         first_seq = self._store.first_seq(key)
         before = self._store.before_first(key)
         whole = self._store.read(key, first_seq, PORTION_BYTES)
@@ -239,7 +241,8 @@ class HistoryQueries:
         index.reached[key] = max(index.reached.get(key, 0), first_seq)
 
     async def _make_room(self) -> None:
-        """Thin the indexes that were not asked for lately, then drop them, until all have room; the last one stays."""
+        """Thin, then drop, the least recently used indexes until the rest fit. The most recent one
+        stays."""
         for index in list(self._indexes.values())[:-1]:
             if self._total() <= self._index_points:
                 return
@@ -258,7 +261,7 @@ class HistoryQueries:
         return sum(index.points for index in self._indexes.values())
 
     def _drop_thinned(self, job_id: str, ranks: Iterable[int]) -> None:
-        """Have the store read once more, for what is not in the index."""
+        """Drop thinned indexes, so that their missing points are read from the store again."""
         for rank in ranks:
             index = self._indexes.get((job_id, rank))
             if index is not None and index.thinned:
@@ -375,7 +378,7 @@ def _add(index: _RankIndex, key: StreamKey, raw: bytes) -> None:
 
 
 def _steps(raws: Iterable[bytes]) -> Iterator[int]:
-    """Of those that can be read."""
+    """The steps of the records that can be decoded."""
     for raw in raws:
         try:
             yield decode_metric(raw).step
@@ -400,7 +403,7 @@ def _line_of(entry: Entry) -> LogLine | None:
 
 
 def _within(lines: list[LogLine], max_bytes: int) -> list[LogLine]:
-    """The longest end of ``lines`` that stays within ``max_bytes`` characters."""
+    """The longest suffix of ``lines`` that stays within ``max_bytes`` characters."""
     for index in range(len(lines) - 1, -1, -1):
         max_bytes -= len(lines[index].line)
         if max_bytes < 0:

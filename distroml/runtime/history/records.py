@@ -22,7 +22,7 @@ Kind = Literal["metrics", "logs"]
 KINDS: tuple[Kind, ...] = ("logs", "metrics")
 
 ID_PATTERN = r"^[A-Za-z0-9_-]{1,64}\Z"
-"""Ids become names of directories and files, so they are held to this on every way in."""
+"""Ids become names of directories and files, so every entry point checks them against this."""
 Id = Annotated[str, Meta(pattern=ID_PATTERN)]
 _ID = re.compile(ID_PATTERN)
 MAX_GENERATION = 2**31 - 1

@@ -125,10 +125,11 @@ def scan(path: Path, first_seq: int) -> tuple[int, int]:
 def write_at(path: Path, offset: int, data: bytes) -> None:
     """Make ``data`` the content of ``path`` from ``offset`` on; creates the file, not its directory.
 
-    What a failed earlier attempt left behind ``offset`` is cut, so a retry never mixes with it.
+    What a failed earlier attempt left after ``offset`` is truncated, so a retry never mixes with
+    it.
 
     Raises:
-        OSError: the disk is full or broken; the file may hold a torn frame behind ``offset``.
+        OSError: the disk is full or broken; the file may hold a torn frame after ``offset``.
     """
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:

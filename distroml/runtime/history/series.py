@@ -35,12 +35,13 @@ class Column:
     values: array[float] = field(default_factory=lambda: array("d"))
     ats: array[float] = field(default_factory=lambda: array("d"))
     whole_from: int = 0
-    """The first step from which on nothing had to make room; 0: nothing ever had to."""
+    """The first step from which no records were evicted; 0 if none ever were."""
     stands_for: array[int] | None = None
     """How many points each one stands for, once the column was thinned to save memory."""
 
     def add(self, step: int, value: float, at: float) -> bool:
-        """Append a value; the same step again replaces it, an earlier step is ignored. Whether there is one more."""
+        """Append a value; the same step again replaces it, an earlier step is ignored. Returns
+        whether a point was added."""
         if self.steps and step <= self.steps[-1]:
             if step == self.steps[-1]:
                 self.values[-1], self.ats[-1] = value, at
@@ -53,9 +54,9 @@ class Column:
         return True
 
     def thin(self, max_points: int) -> int:
-        """Keep the shape of the curve (``thin``) in fewer points, beside those of steps that are thinned already.
+        """Downsample the points that are not thinned yet, keeping the curve's shape (``thin``).
 
-        Returns how many went.
+        Returns the number of points removed.
         """
         count, first = len(self.steps), bisect_left(self.steps, self.whole_from)
         if count - first <= max_points:
@@ -89,7 +90,8 @@ class Piece(Struct, frozen=True):
 
     @property
     def whole_from(self) -> int:
-        """The first step from which on all that was recorded is there; 0: that is so for all of it."""
+        """The first step from which all recorded points are present; 0 if the whole piece is
+        complete."""
         first, last = self.column.steps[self.start], self.column.steps[self.end - 1]
         whole_from = self.column.whole_from
         # Where nothing older is known, the column begins with the first whole step.
@@ -99,11 +101,13 @@ class Piece(Struct, frozen=True):
 
 
 def merge(columns: Iterable[Column], from_step: int, to_step: int) -> list[Piece]:
-    """What counts of each column, in order of steps, ``to_step`` included; of one generation the first one counts most.
+    """The visible pieces of the columns in step order, ``to_step`` included. Within a generation
+    the first column wins.
 
-    A generation covers all steps from the first to the last that it recorded: of older ones only what lies
-    outside is kept. So each step has one value, that of the highest generation that went over it, also where
-    generations recorded different steps; what an older one reached beyond stays until a newer one gets there.
+    A generation covers all steps from the first to the last that it recorded, and hides older
+    generations in that range. So each step has the value of the newest generation that passed it,
+    even if generations recorded different steps. Steps that only an older one reached stay until a
+    newer one gets there.
     """
     covered: list[tuple[int, int]] = []
     pieces: list[Piece] = []
@@ -147,12 +151,14 @@ def _union(covered: Sequence[tuple[int, int]], new: tuple[int, int]) -> list[tup
 def thin(values: Sequence[float], max_points: int, steps: Sequence[int] | None = None) -> list[int]:
     """Indexes of at most ``max_points`` of ``values`` that keep the shape of their curve, ascending.
 
-    The first and the last are kept; what is between is cut into equal buckets, of each the lowest and the highest
-    value are kept (the first of equals). A bucket with a value that is not finite keeps the first such one and
-    the highest finite one. A function of its arguments alone: every node thins alike.
+    The first and the last are kept; what is between is cut into equal buckets, and each bucket
+    keeps its minimum and maximum (the first on ties). A bucket with a value that is not finite
+    keeps the first such one and the highest finite one. Deterministic, so every node gets the same
+    result.
 
     Args:
-        steps: of the values, where some stand for many: buckets are then of equally many steps, not values.
+        steps: the values' steps, if some values stand for many; buckets then span equal numbers of
+            steps.
     """
     count = len(values)
     if count <= max_points:

@@ -1,8 +1,9 @@
-"""Whether what this node has recorded of its ranks is on another node by now.
+"""Checks that the records of this node's ranks have reached another node.
 
-Pushes are not acknowledged and need not be: what gets lost is pulled later. But a step that is part of a committed checkpoint is
-never trained again, so if this node's disk were lost before others have the step's records, nobody could make them anew. So
-whoever is about to say that a shard is safe asks here first.
+Pushes are not acknowledged and need not be: what gets lost is pulled later. But a step that is part
+of a committed checkpoint is never trained again, so if this node's disk were lost before others
+have the step's records, they could not be recreated. So a shard is reported as safe only after this
+check.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from distroml.runtime.history.sync import MAX_SPANS, Span
 
 ASK_AGAIN_S = 0.02
 MAX_HELD = 4096
-"""Streams of which it is remembered how much others have."""
+"""Limit on streams for which the heads of other nodes are remembered."""
 
 
 class Sharing:
@@ -37,11 +38,12 @@ class Sharing:
     ) -> None:
         self._store, self._others, self._ask = store, others, ask
         self._held: dict[StreamKey, int] = {}
-        """The most that another node said to have, of streams that were asked for."""
+        """For each queried stream, the highest head that another node reported."""
         self._told = asyncio.Event()
 
     async def shared(self, job_id: str) -> None:
-        """Return once other nodes have what this one has recorded of a job by now; at once where there are no others."""
+        """Wait until other nodes have this node's records of a job so far. Returns at once if there
+        are no others."""
         due = self._store.own_heads(job_id)
         while self._others() and (lacking := self._lacking(due)):
             for key in lacking:
@@ -59,7 +61,7 @@ class Sharing:
         return [key for key, head in due.items() if self._held.get(key, 0) < head]
 
     def take(self, spans: Iterable[Span]) -> None:
-        """What another node says that it has."""
+        """Record the heads that another node reports."""
         for span in spans:
             if self._held.get(span.key, span.next) < span.next:
                 self._held[span.key] = span.next

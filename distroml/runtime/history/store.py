@@ -1,9 +1,9 @@
 """``HistoryStore``: the metrics and logs that a node keeps, of all jobs, on disk and bounded.
 
-History is a set of append-only streams (see ``records.StreamKey``). Agents append what their workers produce,
-``replication`` appends what other nodes produced, routes read and follow. What is accepted is written in the
-background within about ``flush_s`` (no fsync: it must survive this process, not this host, since the other voters
-hold it too), and only what is written can be read.
+History is a set of append-only streams (see ``records.StreamKey``). Agents append what their
+workers produce, ``copying`` appends what other nodes produced, routes read and follow. What is
+accepted is written in the background within about ``flush_s`` (no fsync: it must survive this
+process, not this host, since the other voters hold it too), and only what is written can be read.
 
 On disk: ``<directory>/<job_id>/<segment files>``, and what stays of dropped metrics (``outline``); see ``holdings`` for what
 else is there. All methods belong to the event loop's thread.
@@ -37,8 +37,8 @@ class HistoryStore:
 
     Args:
         directory: made if missing; owned by this store alone.
-        active: ids of the jobs that are not finished; their history makes room last.
-        clock: Unix seconds, for the order in which old jobs make room.
+        active: ids of the jobs that are not finished; their history is evicted last.
+        clock: Unix seconds, for the order in which old jobs are evicted.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class HistoryStore:
         wait to be written: call again later.
 
         Args:
-            told: what another node has kept of those records (``before_first`` there).
+            told: another node's outline of those records (``before_first`` there).
         """
         stream = self._stream_for(key)
         if stream is None:
@@ -137,7 +137,7 @@ class HistoryStore:
         return self._writeback.pending_bytes
 
     def hurry(self) -> None:
-        """Begin to write what waits: somebody wants to know that it is there."""
+        """Start writing pending records now, because a caller is waiting for them."""
         self._writeback.hurry()
 
     def flush(self) -> None:
@@ -170,7 +170,7 @@ class HistoryStore:
                 self._publish(news, write.stream.local)
 
     def _drop(self, stream: Stream, files: Sequence[Path], told: Sequence[bytes] = ()) -> None:
-        """Have segments removed that a stream has let go."""
+        """Schedule the removal of segments that a stream has dropped."""
         if stream.key.kind == "logs":
             self._writeback.doom(files)
         elif files or told:
@@ -178,7 +178,7 @@ class HistoryStore:
             self._jobs[stream.key.job_id].unmeasured.add(stream.key)
 
     def _bound_outlines(self, job: JobHistory) -> None:
-        """Count the outlines that were written since the last time, and have the oldest go if all take too much."""
+        """Measure newly written outlines, and drop the oldest if the total is over the limit."""
         before = sum(job.outlines.values())
         for key in job.unmeasured:
             with contextlib.suppress(OSError):  # it could not be written
@@ -248,7 +248,8 @@ class HistoryStore:
     def own_heads(self, job_id: str) -> dict[StreamKey, int]:
         """The sequence number after the newest accepted record of the newest streams of a job that originate here.
 
-        Those of the two newest generations: others were written long ago, and may have been dropped elsewhere.
+        Only the two newest generations count: older ones were written long ago, and may have been
+        dropped elsewhere.
         """
         job = self._job(job_id)
         own = {key: one.accepted for key, one in job.streams.items() if one.local} if job else {}
@@ -262,7 +263,7 @@ class HistoryStore:
         return {key: head for key, (_, head) in self.spans(job_id).items()}
 
     def digest(self, job_id: str) -> bytes:
-        """8 bytes that are equal where two nodes hold equally much of each stream; b'' for an unknown job."""
+        """8 bytes that are equal on nodes with the same stream heads; b'' for an unknown job."""
         if job_id not in self._digests:
             job = self._job(job_id)
             if job is None:
@@ -277,7 +278,8 @@ class HistoryStore:
     def read(self, key: StreamKey, from_seq: int, max_bytes: int = READ_BYTES) -> list[bytes]:
         """Records from ``from_seq`` on, up to ``max_bytes`` but at least one.
 
-        [] where there is none yet, or where ``from_seq`` is before ``first_seq(key)``: go on from there then.
+        Returns [] if there are none yet, or if ``from_seq`` is before ``first_seq(key)``; in that
+        case resume from there.
         """
         stream = self._stream(key)
         if stream is None:
@@ -310,7 +312,7 @@ class HistoryStore:
     # --- following ---------------------------------------------------------------------------------------------
 
     def subscribe(self, job_id: str) -> Subscription:
-        """What is written of a job from now on; ``unsubscribe`` it in the end.
+        """Subscribe to a job's new records; call ``unsubscribe`` when done.
 
         Raises:
             TooManyRequests: this node serves ``limits.subscriptions`` already.
@@ -328,7 +330,7 @@ class HistoryStore:
     # --- letting go --------------------------------------------------------------------------------------------
 
     def remove(self, job_id: str) -> None:
-        """Forget all of a job, also that it was evicted; its followers end."""
+        """Delete a job's history and eviction mark, and end its followers."""
         check_id(job_id, "job_id")
         self._let_go(job_id)
         self._held.forget_eviction(job_id)

@@ -1,8 +1,8 @@
 """One stream as a node holds it: what is accepted, what is written, and in which segments.
 
-A record goes pending → in flight (in a write on the store's thread) → written. Only what is written is read,
-announced and replicated: whatever another node or a client has seen survives SIGKILL of this process, so a
-source that comes back never gives a sequence number twice.
+A record goes pending → in flight (in a write on the store's thread) → written. Only what is written
+is read, announced and replicated: whatever another node or a client has seen survives SIGKILL of
+this process, so a source that restarts never reuses a sequence number.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from distroml.runtime.history.segments import Segment
 
 @dataclass(frozen=True, slots=True)
 class StreamWrite:
-    """What the store's thread has to put on disk for one stream, and what is true once it is there."""
+    """What the store's thread has to put on disk for one stream, and the stream's state
+    afterwards."""
 
     stream: Stream
     writes: tuple[tuple[Path, int, bytes], ...]
@@ -130,7 +131,7 @@ class Stream:
         self.pending_bytes = sum(map(len, self.pending))
 
     def drop_through(self, first_seq: int) -> list[Path]:
-        """Let go of all segments up to the one that starts at ``first_seq``; returns their files.
+        """Drop all segments up to the one that starts at ``first_seq``; returns their files.
 
         When that is the last one, an empty segment remains, whose name remembers the next sequence.
         """

@@ -1,7 +1,7 @@
-"""Live ends of a job's history: what was just written, for those who follow it.
+"""Live subscriptions to a job's newly written records.
 
-The store pushes and never waits; a follower that falls behind its bounded queue is cut off with ``slow`` set and
-can go on from the disk (``cursors.Follower`` does so).
+The store pushes and never waits; a follower that falls behind its bounded queue is cut off with
+``slow`` set and can go on from the disk (``following.Follower`` does so).
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Subscriptions:
                 self.end(subscription)
 
     def end_job(self, job_id: str) -> None:
-        """End all of a job that was removed."""
+        """End all subscriptions to a removed job."""
         for subscription in tuple(self._by_job.get(job_id, ())):
             self.end(subscription)
 

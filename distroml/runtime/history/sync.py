@@ -1,7 +1,8 @@
-"""What nodes say to each other about history, and the pure decision of what to ask of whom.
+"""The messages of history replication, and the pure decision of what to request from which peer.
 
-Streams have one writer and no holes, so "I have n of S, you have m > n: send me n..m" is the whole protocol; every
-message may be lost, doubled or late. ``replication`` sends and receives these, ``plan_pulls`` decides.
+Streams have one writer and no holes, so "I have n of S, you have m > n: send me n..m" is the whole
+protocol; every message may be lost, duplicated or late. ``copying`` sends and receives these,
+``plan_pulls`` decides.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.history.records import MAX_RECORD_BYTES, Id, StreamKey
 
 MAX_BODY_BYTES = 256 * 1024
-"""Records in one message; a single record may lie above it, never above ``MAX_RECORD_BYTES`` more."""
+"""Limit on record bytes per message. One record may exceed it, by at most ``MAX_RECORD_BYTES``."""
 MAX_OUTLINES_BYTES = 2 * 1024 * 1024
-"""What is kept of older records, in one message; more than of one stream."""
+"""Limit on outline bytes per message; larger than any one stream's outline."""
 MAX_DIGESTS = 128
 MAX_SPANS = 1024
 MAX_WANTS = 64
@@ -41,7 +42,7 @@ class Want(Struct, frozen=True, array_like=True):
     key: StreamKey
     from_seq: Seq
     skip: bool = False
-    """``from_seq`` is not what comes next: what lies before is given up (nobody has it)."""
+    """Skip ahead to ``from_seq``, giving up the records before it, which no node has."""
 
 
 class Chunk(Struct, frozen=True, array_like=True):
@@ -51,7 +52,7 @@ class Chunk(Struct, frozen=True, array_like=True):
     from_seq: Seq
     records: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]]
     before: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]] = []
-    """What the sender has kept of the metrics before ``span.first``, where ``from_seq`` gives these up."""
+    """The sender's outline of the metrics before ``span.first``, if ``from_seq`` skips them."""
 
 
 class Digests(Struct, frozen=True, array_like=True, tag=1):
@@ -65,9 +66,10 @@ class AskHeads(Struct, frozen=True, array_like=True, tag=2):
 
     jobs: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)]
     digests: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DIGESTS)] = ()
-    """What the sender has of each, or nothing: where it is the same, no heads are wanted."""
+    """The sender's digest of each job (optional); no heads are needed for a job whose digest
+    matches."""
     number: Seq = 0
-    """Comes back with the answer."""
+    """Request id, echoed in the reply."""
 
 
 class Heads(Struct, frozen=True, array_like=True, tag=3):
@@ -75,9 +77,9 @@ class Heads(Struct, frozen=True, array_like=True, tag=3):
 
     spans: Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
     complete: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)] = ()
-    """Jobs of which it has told all by now."""
+    """Jobs whose heads have now all been sent."""
     number: Seq = 0
-    """Of the question."""
+    """The id of the request."""
 
 
 class Pull(Struct, frozen=True, array_like=True, tag=4):
@@ -95,7 +97,7 @@ class Records(Struct, frozen=True, array_like=True, tag=5):
 
 
 class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
-    """The sender wants to know what is kept of its streams: tell it these heads."""
+    """A request for the receiver's heads of these streams, which the sender originates."""
 
     keys: Annotated[tuple[StreamKey, ...], Meta(max_length=MAX_SPANS)]
 
@@ -120,7 +122,7 @@ def decode(body: bytes) -> Message:
 
 
 class Offer(Struct, frozen=True):
-    """A peer has told that it holds more of a stream than this node."""
+    """A peer has reported that it holds more of a stream than this node."""
 
     first: int
     next: int
@@ -133,8 +135,9 @@ def choose(
 ) -> tuple[str, int, bool] | None:
     """Choose the peer to ask for a stream and the record to begin with, and say whether that gives up older records.
 
-    A peer that has what comes next is preferred, of those the one that has most. Only when all who have newer
-    records have dropped what comes next, and one has said so since before ``skip_before``, are those records given up.
+    Among the peers that have the next record, the one with the most is chosen. Records are given up
+    only if all peers with newer records have dropped the next one, and one has reported that since
+    before ``skip_before``.
 
     Args:
         wanted: this node's next sequence number of the stream.
@@ -184,6 +187,6 @@ def plan_pulls(
 
 
 def differing(mine: Iterable[tuple[str, bytes]], theirs: Mapping[str, bytes]) -> tuple[str, ...]:
-    """Jobs of which a peer's digest tells that it holds something else than this node."""
+    """Jobs for which a peer's digest differs from this node's."""
     own = dict(mine)
     return tuple(job_id for job_id, digest in theirs.items() if own.get(job_id, b"") != digest)

@@ -1,8 +1,9 @@
 """Gets pending records to disk: one task, one thread, one batch at a time.
 
-A batch is taken from the dirty streams in the event loop, written by the thread, and committed in the event loop,
-so streams change in one thread only and a disk that stalls never stalls the node. Files that are to go are removed
-by the same thread, after the batch; those of metrics once their outline is kept.
+A batch is taken from the dirty streams in the event loop, written by the thread, and committed in
+the event loop, so streams change in one thread only and a disk that stalls never stalls the node.
+The same thread removes obsolete files after the batch; metric segments only once their outline is
+saved.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ RETRY_S = 1.0
 
 
 class _Removal(NamedTuple):
-    """Files or directories that go, and what of them is to stay."""
+    """Files or directories to remove, and the outline to keep of them."""
 
     paths: tuple[Path, ...]
     outline: Path | None = None
@@ -42,7 +43,7 @@ class Writeback:
 
     Args:
         committed: called in the event loop with what has just become readable.
-        segment_bytes: size at which a stream goes on in a new file.
+        segment_bytes: size at which a stream rolls over to a new file.
         flush_s: how long a record may wait for a write to start.
     """
 
@@ -50,7 +51,7 @@ class Writeback:
         self, committed: Callable[[list[StreamWrite]], None], *, segment_bytes: int, flush_s: float
     ) -> None:
         self.pending_bytes = 0
-        """Accepted and not yet written, of all streams that live."""
+        """Bytes accepted but not yet written, across all live streams."""
         self._committed = committed
         self._segment_bytes = segment_bytes
         self._flush_s = flush_s
@@ -64,19 +65,19 @@ class Writeback:
         self._task: asyncio.Task[None] | None = None
 
     def mark(self, stream: Stream) -> None:
-        """Have a stream written if it has something to write."""
+        """Schedule a write of the stream if it has pending data."""
         if stream.dirty:
             self._dirty[stream.key] = stream
             self._awaken()
 
     def doom(self, paths: Iterable[Path]) -> None:
-        """Have files or directories removed."""
+        """Schedule the removal of files or directories."""
         if gone := tuple(paths):
             self._doomed.append(_Removal(gone))
             self._awaken()
 
     def outline(self, path: Path, gone: Iterable[Path], told: Iterable[bytes] = ()) -> None:
-        """Have segments of metrics removed, and their outline kept at ``path``."""
+        """Schedule the removal of metric segments, saving their outline at ``path``."""
         self._doomed.append(_Removal(tuple(gone), path, tuple(told)))
         self._awaken()
 
@@ -105,7 +106,7 @@ class Writeback:
         self.flush()
 
     def hurry(self) -> None:
-        """Begin to write what waits, without waiting for more."""
+        """Start writing pending records now, without waiting for more."""
         if self._dirty:
             self._hurry.set()
 
@@ -205,7 +206,7 @@ def _remove(removal: _Removal) -> None:
             fold(removal.outline, removal.paths, removal.told)
         except FileNotFoundError:  # the job was removed meanwhile
             return
-        except OSError as error:  # on a full disk room matters more
+        except OSError as error:  # on a full disk, freeing space matters more
             log.error("history: cannot write %s: %s", removal.outline, error)
     for path in removal.paths:
         # a file that stays is found again when the job is next opened or removed

@@ -136,7 +136,8 @@ class FileStore:
                 taken.unlink(missing_ok=True)
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
-        """Remove what writers that died left below ``directory``, and the folders of which it was all; the number of files.
+        """Remove the files that dead writers left below ``directory``, and folders left empty.
+        Returns the file count.
 
         Args:
             now: Unix seconds.
@@ -157,7 +158,8 @@ class FileStore:
         return self._checked_root().joinpath(*check_path(path).split("/"))
 
     def _checked_root(self) -> Path:
-        # A checkpoint "is missing" only in a store that is there: else it would count as damaged.
+        # Report a missing file only if the store itself exists; otherwise the checkpoint would
+        # count as damaged.
         if self._must_exist and not self.root.is_dir():
             raise StoreError(
                 f"The checkpoint store's directory {self.root} is not there on this node; "
@@ -180,7 +182,8 @@ class _StagedFile:
             while view:
                 count = os.pwrite(self._file, view, at)
                 view, at = view[count:], at + count
-        # The disk begins at once (the pages are dirty, so none is dropped), and ``sync`` has little left to wait for.
+        # Start writeback now (the pages are dirty, so none is dropped), so ``sync`` has little left
+        # to wait for.
         with contextlib.suppress(AttributeError, OSError):
             os.posix_fadvise(self._file, offset, at - offset, os.POSIX_FADV_DONTNEED)
 
@@ -212,7 +215,7 @@ def _store_errors(action: str, path: str) -> Iterator[None]:
 
 
 def _temporary_in(folder: Path) -> Path:
-    """A name that no other writer takes, and ``remove_orphans`` knows."""
+    """A unique temporary name that ``remove_orphans`` recognizes."""
     return folder / f"{TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(8)}"
 
 

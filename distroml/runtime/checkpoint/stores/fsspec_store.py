@@ -1,8 +1,9 @@
 """Google Cloud Storage and Azure Blob Storage as checkpoint stores, through fsspec; its only importer.
 
-Both create a file exclusively: Google where its generation is 0 (``ifGenerationMatch``), Azure with ``If-None-Match: *``; fsspec
-calls that mode ``xb``. As with S3 an object of fixed content shows once per process that it works. Retries and parallel
-transfers are those of gcsfs and adlfs. What a writer that died has left is not visible, and both services drop it by themselves.
+Both create a file exclusively: Google only if its generation is 0 (``ifGenerationMatch``), Azure
+with ``If-None-Match: *``; fsspec calls that mode ``xb``. As with S3 a probe object verifies this
+once per process. Retries and parallel transfers are those of gcsfs and adlfs. Unfinished uploads
+are invisible, and both services expire them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from distroml.store_urls import StoreUrl
 BLOCK_BYTES = 16 * 1024 * 1024
 WRITE_BYTES = 4 * 1024 * 1024
 READ_ATTEMPTS = 3
-"""Of a range that arrived short."""
+"""Attempts to read a range that arrives truncated."""
 
 # scheme of the URL -> protocol of fsspec, extra that installs it, options that are not in the URL
 _IMPLEMENTATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
@@ -42,7 +43,7 @@ _IMPLEMENTATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
 
 
 class FsspecStore:
-    """Part of a bucket or container; opening it asks nothing.
+    """A prefix in a bucket or container. Opening it sends no request.
 
     Args:
         connect: makes the file system, in each process that uses it; None: the one of the URL's scheme.
@@ -55,7 +56,7 @@ class FsspecStore:
         self._connect = connect or (lambda: _connected(url))
         self._lock = threading.Lock()
         self._opened: tuple[int, Any] | None = None
-        """The process that it belongs to, and the file system."""
+        """The owning process's id, and the file system."""
         self._proven = False
 
     def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
@@ -136,7 +137,7 @@ class FsspecStore:
 
     @property
     def _files(self) -> Any:
-        """The file system, without what it remembers of listings: other nodes write too."""
+        """The file system, with its listing cache cleared because other nodes write too."""
         with self._lock:
             if self._opened is None or self._opened[0] != os.getpid():
                 self._opened = (os.getpid(), self._connect())
@@ -145,7 +146,7 @@ class FsspecStore:
         return files
 
     def _prove(self) -> None:
-        """Once per process: files are created exclusively."""
+        """Verify, once per process, that files are created exclusively."""
         for _ in range(0 if self._proven else 2):
             with self._errors("write", PROBE):
                 try:
@@ -176,7 +177,7 @@ class FsspecStore:
             raise self._failed(action, path, error) from None
 
     def _check_place(self, action: str, path: str) -> None:
-        """What is missing may be the bucket: then no file counts as missing."""
+        """Check that the bucket exists: a missing bucket must not be reported as a missing file."""
         try:
             there = self._files.exists(self._place)
         except Exception as error:

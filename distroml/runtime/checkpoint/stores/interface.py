@@ -1,4 +1,4 @@
-"""All that checkpoints ask of a store.
+"""The interface of a checkpoint store.
 
 Paths are relative to the store's root, with "/" between their parts. A file is created once, whole and durable,
 or not at all; it never changes afterwards. Only ``LATEST`` is replaced, atomically, and nothing that restores a run trusts it. Every
@@ -17,12 +17,13 @@ from msgspec import Struct
 from distroml.errors import StoreError
 
 READ_BYTES = 16 * 1024 * 1024
-"""Of a file that is read from its beginning to its end, so much at a time."""
+"""Chunk size for reading a whole file."""
 ORPHAN_AGE_S = 3600.0
 """What was left unfinished for longer than this belongs to a writer that died."""
 
 PROBE = ".distroml-store"
-"""A file at the root by which an object store shows that it never overwrites where it should not; no listing has it."""
+"""A file at the root, used to verify that an object store honors conditional writes. Listings omit
+it."""
 PROBE_CONTENT = (
     b"DistroML keeps checkpoints here; with this file it asks whether a name can be taken twice.\n"
 )
@@ -31,7 +32,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Stored(Struct, frozen=True):
-    """What is under a name now."""
+    """The file that is now stored under a name."""
 
     size_bytes: int
     sha256: str
@@ -40,10 +41,10 @@ class Stored(Struct, frozen=True):
 
 
 class CheckpointStore(Protocol):
-    """All that checkpoints ask of a store. Each method raises ``StoreError`` where the store fails."""
+    """The operations that checkpoints need. Each raises ``StoreError`` if the store fails."""
 
     def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
-        """Make ``path`` of ``parts`` joined, durable on return; never overwrites."""
+        """Create ``path`` from the concatenated ``parts``, durable on return; never overwrites."""
         ...
 
     def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
@@ -51,7 +52,7 @@ class CheckpointStore(Protocol):
         ...
 
     def read_into(self, path: str, target: memoryview, offset: int = 0) -> int:
-        """Fill ``target`` from ``offset``; the number of bytes there were."""
+        """Fill ``target`` from ``offset`` and return the number of bytes read."""
         ...
 
     def size(self, path: str) -> int:
@@ -63,7 +64,7 @@ class CheckpointStore(Protocol):
         ...
 
     def delete(self, path: str) -> None:
-        """Remove a file or a whole directory; fine where it does not exist."""
+        """Remove a file or a whole directory; a missing one is not an error."""
         ...
 
     def put_latest(self, path: str, data: bytes) -> None:
@@ -71,11 +72,11 @@ class CheckpointStore(Protocol):
         ...
 
     def health(self) -> None:
-        """Return if the store can be written to."""
+        """Raise unless the store is writable."""
         ...
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
-        """Remove what writers that died left unfinished below ``directory``; how many.
+        """Remove the unfinished files of dead writers below ``directory``, and return their number.
 
         Args:
             now: Unix seconds.
@@ -104,9 +105,10 @@ class StagingStore(Protocol):
     """A store that can also take a file piece by piece: its beginning may be known only after the rest."""
 
     def guards_names(self, size_bytes: int) -> bool:
-        """Whether of two writers that publish a file of this size under one name one surely fails.
+        """Whether one of two writers is sure to fail if both publish a file of this size under the
+        same name.
 
-        Where it is not so, such a file needs a name that no other writer has.
+        If not, such a file needs a name that no other writer has.
 
         Raises:
             StoreError: the store cannot tell now.
@@ -140,7 +142,7 @@ def exists(store: CheckpointStore, path: str) -> bool:
 
 
 def read_stored(store: CheckpointStore, path: str) -> Stored:
-    """What is under a name that was taken already, by reading all of it."""
+    """Size and hash of an existing file, found by reading all of it."""
     digest, size = hashlib.sha256(), store.size(path)
     for begin in range(0, size, READ_BYTES):
         digest.update(store.read(path, begin, READ_BYTES))
@@ -148,7 +150,7 @@ def read_stored(store: CheckpointStore, path: str) -> Stored:
 
 
 def check_path(path: str) -> str:
-    """``path``, if it is one inside a store.
+    """Return ``path`` if it is a valid path inside a store.
 
     Raises:
         StoreError: it is absolute, empty or leads out of the store.

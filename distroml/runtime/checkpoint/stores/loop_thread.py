@@ -21,11 +21,11 @@ from typing import Any, NamedTuple, TypeVar
 from distroml.runtime.checkpoint.priority import give_way
 
 MAX_IN_FLIGHT = 8
-"""Parts or ranges on their way at a time, in each direction and of all stores of a process together."""
+"""Limit on parts or ranges in flight per direction, across all stores of a process."""
 MAX_CLIENTS = 16
 CLOSE_TIMEOUT_S = 2.0
 RETIRE_S = 120.0
-"""How long what is under way on a client that was forgotten may take."""
+"""Time that requests in flight get to finish after their client is discarded."""
 
 _T = TypeVar("_T")
 
@@ -40,7 +40,8 @@ class LoopThread:
         self._clients: dict[Any, _Client] = {}
         self._retired: set[asyncio.Task[None]] = set()
         self._making: dict[Any, asyncio.Task[Any]] = {}
-        """So that many first requests make one client; one task per key, since one that hangs is only its own trouble."""
+        """Lets concurrent first requests share one new client. One task per key, so a hung one
+        blocks no others."""
         self.upload_slots = threading.BoundedSemaphore(MAX_IN_FLIGHT)
         """One for each part whose bytes are held for sending."""
         self.download_slots = asyncio.Semaphore(MAX_IN_FLIGHT)
@@ -51,7 +52,7 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self._running())
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Its result; whoever is interrupted while waiting ends it."""
+        """Run ``work`` and return its result; interrupting the wait cancels it."""
         future = self.submit(work)
         try:
             return future.result()
@@ -60,12 +61,12 @@ class LoopThread:
             raise
 
     async def client(self, key: Any, make: Callable[[AsyncExitStack], Awaitable[_T]]) -> _T:
-        """The client called ``key``; made where there is none. In the loop.
+        """Get or create the client for ``key``. Call it in the loop.
 
-        Whoever gives up waiting for it does not end its making: others wait for it too.
+        Cancelling the wait does not cancel the creation, since others may be waiting too.
 
         Args:
-            make: enters what has to be closed into the stack.
+            make: creates the client and registers its cleanup on the exit stack.
         """
         found: _T
         if (known := self._clients.get(key)) is not None:
@@ -89,10 +90,11 @@ class LoopThread:
     def _on_made(self, key: Any, making: asyncio.Task[Any]) -> None:
         del self._making[key]
         if not making.cancelled():
-            making.exception()  # told to whoever waits; nobody may any more
+            making.exception()  # mark it as retrieved: there may be no waiter left
 
     def forget(self, key: Any, min_age_s: float = 0.0) -> None:
-        """The next call makes another client, if this one is so old; what uses it now may finish. In the loop."""
+        """Discard the client if it is old enough, so the next call makes a new one. Requests in
+        flight may finish. Call it in the loop."""
         known = self._clients.get(key)
         if known is not None and time.monotonic() - known.made_s >= min_age_s:
             del self._clients[key]
@@ -115,7 +117,7 @@ class LoopThread:
     async def _close_clients(self) -> None:
         for key in list(self._clients):
             self.forget(key)
-        await asyncio.sleep(0)  # each has begun, and closes when it is cancelled
+        await asyncio.sleep(0)  # let each task start, so that it cleans up when cancelled
         ending = [*self._retired, *self._making.values()]
         for task in ending:
             task.cancel()
@@ -149,7 +151,7 @@ _current = LoopThread()
 
 
 def loop_thread() -> LoopThread:
-    """That of this process."""
+    """This process's loop thread."""
     return _current
 
 
@@ -161,7 +163,7 @@ def _main(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _begin_anew() -> None:
-    """A child of a fork has no threads, and its parent's connections are not its own."""
+    """Reset after a fork: the child has no threads and must not use its parent's connections."""
     global _current
     _current = LoopThread()
 

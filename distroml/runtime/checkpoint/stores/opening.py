@@ -1,4 +1,4 @@
-"""From what a spec says of a store to the store; a kind that is not used is not loaded."""
+"""Opens the store that a spec names. A backend is imported only when it is used."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from distroml.store_urls import LOCAL, StoreSettings, StoreUrl, parse_store
 __all__ = ["LOCAL", "Stores", "preload"]
 
 MAX_OPENED = 256
-"""Stores kept; they hold no connections of their own, so an older one is as good when it is opened again."""
+"""Limit on cached stores. They own no connections, so an evicted one can simply be reopened."""
 
 _Open = Callable[[StoreUrl, StoreSettings], CheckpointStore]
 
 
 class Stores:
-    """The stores that one process has opened, by the name that specs and checkpoints give them; any thread.
+    """The stores that one process has opened, by the name that specs and checkpoints give them;
+    thread-safe.
 
     Args:
         local: directory of the store ``local`` on this node, or what stands for it.
-        settings: what this node says of stores beyond their URLs.
+        settings: this node's settings for stores, beyond their URLs.
     """
 
     def __init__(
@@ -37,7 +38,7 @@ class Stores:
         self._opened: dict[str, CheckpointStore] = {}
 
     def of(self, name: str) -> CheckpointStore:
-        """The store called ``name``: ``local`` or a URL. Nothing is asked of it yet.
+        """The store called ``name``: ``local`` or a URL. No request is sent yet.
 
         Raises:
             StoreError: there is no such kind of store.
@@ -53,7 +54,7 @@ class Stores:
 
 
 def preload(name: str) -> None:
-    """Have what a store needs in this process before others are forked from it.
+    """Import a store's libraries in this process before workers are forked from it.
 
     A worker that loads it for its first checkpoint does so in a thread of low priority, which may take many seconds.
     Never raises: where it cannot be loaded, the worker says so.

@@ -1,4 +1,5 @@
-"""From pieces of a file in any order to the parts that an object store takes. Pure; nothing is copied before it is joined."""
+"""Regroups out-of-order pieces of a file into the parts of a multipart upload. Pure; nothing is
+copied until it is joined."""
 
 from __future__ import annotations
 
@@ -8,17 +9,17 @@ from distroml.runtime.checkpoint.stores.interface import Buffer
 
 PART_BYTES = 16 * 1024 * 1024
 MAX_PARTS = 10_000
-"""S3 takes no more of a file."""
+"""S3's limit per object."""
 _MIB = 1024 * 1024
 
 
 def part_size(size_bytes: int) -> int:
-    """Bytes of each part but the last of a file: 16 MiB, and more only where they would be too many."""
+    """Size of each part but the last: 16 MiB, or more if there would be too many parts."""
     return max(PART_BYTES, -(-size_bytes // MAX_PARTS // _MIB) * _MIB)
 
 
 class Parts:
-    """Pieces that arrived, until the part that they belong to is complete; any thread.
+    """Holds pieces until their part is complete. Thread-safe.
 
     The bytes are not copied: they must stay as they are until their part was taken and sent.
     """
@@ -39,7 +40,7 @@ class Parts:
         """The parts that ``data`` completes, each with its number (from 1) and its bytes in order.
 
         Raises:
-            ValueError: it lies outside of the file or on bytes that have arrived before.
+            ValueError: it lies outside of the file or overlaps earlier data.
         """
         view, end = memoryview(data).cast("B"), offset + memoryview(data).nbytes
         if offset < 0 or end > self.size_bytes:
@@ -55,7 +56,7 @@ class Parts:
         return taken
 
     def _take(self, number: int, offset: int, piece: memoryview) -> list[memoryview] | None:
-        """One piece of one part; that part's bytes if nothing of it is missing now."""
+        """Add one piece of one part; return the part's bytes if it is now complete."""
         if number in self._complete:
             raise ValueError(f"bytes at {offset} came twice")
         pieces = self._waiting.setdefault(number, [])

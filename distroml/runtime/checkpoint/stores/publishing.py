@@ -1,4 +1,5 @@
-"""How a finished file gets its name in a directory, so that of two writers on any two hosts one wins."""
+"""Publishes a finished file under its name, so that only one of two racing writers wins, even
+across hosts."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from pathlib import Path
 from distroml.errors import StoreError
 
 _NFS_NOT_SUPPORTED = 524
-"""Linux passes on this number of an NFS server though no program is meant to see it."""
+"""A kernel-internal errno from NFS that Linux leaks to programs."""
 _NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, _NFS_NOT_SUPPORTED)
 _MOUNTS = Path("/proc/self/mountinfo")
 
@@ -19,7 +20,7 @@ def publish(temporary: Path, target: Path) -> bool:
 
     Raises:
         OSError: the file system failed.
-        StoreError: nothing that it offers would keep two writers apart.
+        StoreError: it offers no way to create a file exclusively.
     """
     try:
         # link, not rename: it fails where the name exists, so two writers cannot both win
@@ -36,10 +37,11 @@ def publish(temporary: Path, target: Path) -> bool:
 
 
 def _publish_without_links(temporary: Path, target: Path) -> bool:
-    """Take the name with an empty file, which only one writer can make, and replace that one.
+    """Reserve the name by exclusively creating an empty file, then replace that file.
 
-    Renaming alone would not do: over SMB it replaces what another host made meanwhile, whatever it is asked for. Whoever dies
-    between the two steps leaves an empty file, which is like any other file of a writer that died: others take another name.
+    A rename alone is not enough: over SMB it replaces a file that another host created meanwhile,
+    whatever the flags. A crash between the two steps leaves an empty file, which is treated like
+    any dead writer's file: others choose another name.
     """
     kind = file_system_of(target.parent)
     if kind == "fuse" or kind.startswith("fuse."):
@@ -61,7 +63,7 @@ def _publish_without_links(temporary: Path, target: Path) -> bool:
 
 
 def file_system_of(path: Path, mounts: Path = _MOUNTS) -> str:
-    """What Linux calls the kind of file system, such as ``cifs``; "" where nobody says."""
+    """The Linux file system type, such as ``cifs``; "" if unknown."""
     try:
         device = path.stat().st_dev
         lines = mounts.read_text(errors="replace").splitlines()
@@ -81,7 +83,7 @@ def sync_directory(path: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # some network file systems have nothing to do there
+        if error.errno != errno.EINVAL:  # some network file systems do not sync directories
             raise
     finally:
         os.close(descriptor)

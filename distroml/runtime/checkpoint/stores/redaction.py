@@ -1,4 +1,4 @@
-"""Texts of others, such as the errors of a server or a library, without what must not be told."""
+"""Removes secrets from external text, such as the errors of a server or a library."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 MAX_CHARACTERS = 300
 SHORTEST_SECRET = 6
-"""What is shorter is no secret, and replacing it would spoil every text."""
+"""Shorter values are not treated as secrets: replacing them would garble every text."""
 HIDDEN = "***"
 
 _HOLDS_SECRET = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL|CONNECTION_STRING|SAS")
@@ -18,7 +18,8 @@ _USER_IN_URL = re.compile(r"(?<=://)[^/@\s]+@")
 def redacted(
     text: str, secrets: Iterable[str] = (), environ: Mapping[str, str] = os.environ
 ) -> str:
-    """The first line of ``text``, cut, without ``secrets`` and what variables named after secrets hold."""
+    """The first line of ``text``, truncated, without ``secrets`` or the values of variables with
+    secret-like names."""
     told = next(iter(text.strip().splitlines()), "")
     held = (value for name, value in environ.items() if _HOLDS_SECRET.search(name.upper()))
     for secret in sorted({*secrets, *held}, key=len, reverse=True):

@@ -1,4 +1,4 @@
-"""How long a failed request to a store waits before the next attempt, and when there is none. Pure."""
+"""Backoff for failed store requests, and when to give up. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from email.utils import parsedate_to_datetime
 
 MAX_ATTEMPTS = 8
 MAX_RETRY_S = 30.0
-"""No attempt begins later than so long after the first one began to be in vain."""
+"""No retry starts once a request has been failing for this long."""
 FIRST_PAUSE_S = 0.1
 MAX_PAUSE_S = 5.0
 LEAST_BYTES_PER_S = 512 * 1024
@@ -15,7 +15,8 @@ ATTEMPT_S = 30.0
 COMPLETION_S = 600.0
 """How long a server may take to join the parts of a large file."""
 COMPLETION_SILENCE_S = 120.0
-"""How long it may say nothing meanwhile. AWS sends white space; of others nobody knows whether the connection still holds."""
+"""How long the server may stay silent meanwhile. AWS sends whitespace; with others a dead
+connection cannot be detected."""
 
 
 def pause_s(
@@ -26,7 +27,7 @@ def pause_s(
     Args:
         elapsed_s: since the first attempt began.
         asked_s: what the server asked for (``Retry-After``), 0 where it did not.
-        chance: 0 to 1, at random: who failed together does not come back together.
+        chance: random jitter from 0 to 1, so that clients do not retry in lockstep.
         work_s: how long the server may work on the request.
     """
     if attempt >= MAX_ATTEMPTS:

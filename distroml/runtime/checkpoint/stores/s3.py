@@ -1,10 +1,12 @@
-"""An S3 bucket as a checkpoint store: AWS, MinIO, Ceph and whatever else keeps ``If-None-Match``.
+"""An S3 bucket as a checkpoint store: AWS, MinIO, Ceph and whatever else honors ``If-None-Match``.
 
-What never changes is written with ``If-None-Match: *``, so of two writers one wins, and a file is there whole or not at all. What is
-put at once is one request; large files that are staged are uploaded in parts (``s3_upload``), several at a time, and read in ranges
-in the same way. Each upload carries its SHA-256, which the server compares. Once per process an object of fixed content, ``PROBE``,
-shows what the server makes of ``If-None-Match`` (``s3_proof``): one that ignored it would let two writers overwrite each other, and is
-refused. One that ignores it for uploads in parts only guards no names of large files.
+Immutable files are written with ``If-None-Match: *``, so only one of two writers wins, and a file
+appears whole or not at all. A direct put is one request. Large staged files use a multipart upload
+(``s3_upload``), several parts at a time, and are read in parallel ranges. Each upload carries its
+SHA-256, which the server verifies. Once per process, the fixed object ``PROBE`` tests how the
+server treats ``If-None-Match`` (``s3_proof``). A server that ignores it would let writers overwrite
+each other and is refused. One that ignores it only for multipart uploads is accepted, but does not
+guard the names of large files.
 """
 
 from __future__ import annotations
@@ -40,10 +42,11 @@ from distroml.store_urls import StoreSettings, StoreUrl
 
 RANGE_BYTES = PART_BYTES
 MAX_PUT_BYTES = 5 * 1024**3
-"""S3 takes no more in a request."""
+"""S3's limit per request."""
 READ_CHUNK_BYTES = 256 * 1024
 UPLOAD_AGE_S = 24 * 3600.0
-"""A large shard on a slow line may take hours; nothing shows whether its writer lives."""
+"""Age at which an upload counts as orphaned. A large shard may take hours, and nothing shows if its
+writer is alive."""
 MAX_LISTED = 1_000_000
 SHA256_KEY = "sha256"
 """Metadata of an object: the hash of its content."""
@@ -54,15 +57,15 @@ Keys = list[str]
 
 
 class _Range(Struct, frozen=True):
-    """What arrived of a file."""
+    """The result of a range request."""
 
     count: int
     size_bytes: int
-    """Of the file; ``count`` at least, where a range behind its end was asked for."""
+    """Size of the file; at least ``count`` if the range was past its end."""
 
 
 class S3Store:
-    """Part of a bucket; opening it asks nothing of the server."""
+    """A prefix in a bucket. Opening it sends no request."""
 
     def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
         self._bucket, self._prefix = url.place, f"{url.prefix}/" if url.prefix else ""
@@ -71,7 +74,7 @@ class S3Store:
         self._removal = Removal(self._do, f"{self._requests.name} at {self.place.told}")
         self._proven = False
         self._parts: Condition | None = None
-        """What was found of uploads in parts."""
+        """The probe's result for multipart uploads."""
 
     # --- writing -----------------------------------------------------------------------------------------------
 
@@ -193,7 +196,7 @@ class S3Store:
         return bytes(memoryview(whole)[:count])
 
     async def _fill(self, key: str, target: memoryview, offset: int) -> int:
-        """Ranges side by side; how many bytes there were."""
+        """Read ranges in parallel and return the number of bytes read."""
         begins = range(0, len(target), RANGE_BYTES)
         async with asyncio.TaskGroup() as group:
             tasks = [
@@ -217,7 +220,8 @@ class S3Store:
             if expected and offset == 0 and found.count == found.size_bytes and not damaged:
                 actual = await asyncio.to_thread(hashlib.sha256, target[: found.count])
                 if actual.hexdigest() != expected:
-                    damaged = 1  # twice the same is how it is stored, and for the caller to judge
+                    # Retry only once: it may be stored that way, which the caller judges.
+                    damaged = 1
                     raise Incomplete("other bytes arrived than were stored")
             return found
 
@@ -273,7 +277,7 @@ class S3Store:
     # --- between threads and the loop --------------------------------------------------------------------------
 
     def _stored(self, path: str) -> Stored:
-        """What is there already."""
+        """Size and hash of the existing object."""
         head = self._run("read", path, self._head(self._key(path)))
         sha256 = head.get("Metadata", {}).get(SHA256_KEY)
         if sha256 is None:  # a shard that was staged, or another tool's
@@ -281,13 +285,13 @@ class S3Store:
         return Stored(int(head["ContentLength"]), sha256, created=False)
 
     def _prove(self) -> None:
-        """Once per process: the server keeps ``If-None-Match``."""
+        """Verify, once per process, that the server honors ``If-None-Match``."""
         if not self._proven:
             self._run("write", PROBE, self._probe())
             self._proven = True
 
     def _condition(self, size_bytes: int) -> Condition:
-        """What keeps two files of this size from having one name; tried out once per process."""
+        """How the server treats conditional writes of this size; probed once per process."""
         if size_bytes <= PART_BYTES:
             return Condition.KEPT
         if self._parts is None:
@@ -328,11 +332,11 @@ _MARKS = {
         "UploadIdMarker": "NextUploadIdMarker",
     },
 }
-"""What a listing's next page is asked with, and where the page before tells it."""
+"""Pagination markers: the request parameters, and the response fields that supply them."""
 
 
 async def _receive(response: dict[str, Any], target: memoryview, offset: int) -> _Range:
-    """The bytes of an answer to a range.
+    """Read the body of a range response.
 
     Raises:
         Incomplete: fewer came than were announced.
@@ -350,7 +354,7 @@ async def _receive(response: dict[str, Any], target: memoryview, offset: int) ->
             target[count : count + len(chunk)] = chunk
             count += len(chunk)
         if count == expected:
-            await body.read(1)  # the end, so that the connection may be used again
+            await body.read(1)  # read to EOF so that the connection can be reused
     if count < expected:
         raise Incomplete(f"its answer ended after {count} of {expected} bytes")
     return _Range(count, size)

@@ -1,8 +1,9 @@
-"""Connections to an S3 endpoint, and every request's attempts; the only importer of aiobotocore.
+"""Connections to an S3 endpoint, and retries of requests; the only importer of aiobotocore.
 
-The library is loaded with the first request, or by whoever forks processes that will make some. Retrying, timeouts and
-errors are ours (``retrying``, ``s3_errors``), so its own are off. Credentials come from where ``s3_credentials`` says; a
-request that they were refused for makes the next one look anew.
+The library is loaded with the first request, or by whoever forks processes that will make some.
+Retrying, timeouts and errors are ours (``retrying``, ``s3_errors``), so its own are off.
+Credentials come from where ``s3_credentials`` says; if they are rejected, the next request reloads
+them.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ READ_TIMEOUT_S = 20.0
 """Silence of the server after which an attempt is over."""
 MAX_CONNECTIONS = 32
 RENEW_S = 5.0
-"""Credentials that were refused are looked up anew, but not more often than this."""
+"""Minimum time between reloads of rejected credentials."""
 DEFAULT_REGION = "us-east-1"
-"""What servers other than AWS take; AWS tells if the bucket is elsewhere."""
+"""Accepted by servers other than AWS; AWS itself reports the bucket's real region."""
 
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
 _REGION_VARIABLES = ("AWS_REGION", "AWS_DEFAULT_REGION")
-"""aiobotocore knows the second one only, other AWS tools and hosts that AWS sets up the first one."""
+"""aiobotocore reads only the second; other AWS tools and AWS-managed hosts use the first."""
 _AGAIN = (Kind.AGAIN, Kind.CONFLICT)
 
 _log = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ Request = Callable[[Any], Awaitable[_T]]
 
 
 class Place(Struct, frozen=True):
-    """Where requests go and as whom; two stores of one place share its connections."""
+    """An endpoint and an identity. Stores with the same place share connections."""
 
     endpoint: str
     region: str
@@ -64,14 +65,15 @@ class Place(Struct, frozen=True):
 
     @property
     def told(self) -> str:
-        """For people."""
+        """A description for messages."""
         return redacted(self.endpoint) or "AWS"
 
 
 def place_of(
     url: StoreUrl, settings: StoreSettings, environ: Mapping[str, str] = os.environ
 ) -> Place:
-    """What the URL says goes before what the node says; what neither says, AWS's own variables and files may."""
+    """Resolve a store's place. The URL overrides the node's settings, which override AWS's
+    variables and files."""
 
     def usual(names: tuple[str, ...]) -> str:
         return next((environ[name] for name in names if environ.get(name)), "")
@@ -104,15 +106,16 @@ class Requests:
         self.name, self.place = name, place
 
     async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
-        """The answer to an operation of the client, as ``send``."""
+        """Call a client operation through ``send``."""
         return await self.send(
             lambda client: getattr(client, operation)(**request), size_bytes=size_bytes
         )
 
     async def complete(self, **request: Any) -> dict[str, Any]:
-        """The answer to ``complete_multipart_upload``, for which the server may take its time.
+        """Call ``complete_multipart_upload``, which may take the server a long time.
 
-        Where another writer was at the name meanwhile, S3 wants the parts anew: that is no matter of this request.
+        After a conflict with another writer S3 needs all parts again, so that failure is not
+        retried here.
         """
         return await self.send(
             lambda client: client.complete_multipart_upload(**request),
@@ -128,15 +131,15 @@ class Requests:
         work_s: float = 0.0,
         again: Collection[Kind] = _AGAIN,
     ) -> _T:
-        """The request's answer, after as many attempts as it may take. In the loop.
+        """Send a request, with retries, and return the response. Call it in the loop.
 
         Args:
-            size_bytes: that it moves.
+            size_bytes: bytes that it transfers.
             work_s: how long the server may work on it.
             again: failures after which it is tried again.
 
         Raises:
-            Refused: there was none.
+            Refused: no attempt succeeded.
         """
         thread = loop_thread()
         began, attempt = time.monotonic(), 0
@@ -162,7 +165,7 @@ class Requests:
             await asyncio.sleep(wait_s)
 
     def error(self, action: str, path: str, refused: Refused) -> StoreError:
-        """What the caller of a store is told."""
+        """The error to raise to the store's caller."""
         if refused.failure.kind is Kind.MISSING:
             return MissingFile(f"The checkpoint store {self.name} has no file {path!r}.", path=path)
         tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
@@ -175,7 +178,7 @@ class Requests:
     async def _connect(self, stack: AsyncExitStack) -> Any:
         # in another thread: it takes a second, and other stores' requests go on meanwhile
         session, config = await asyncio.to_thread(_session, self.place)
-        if self.place.credentials_file:  # first: with any question the session reads its files
+        if self.place.credentials_file:  # first: any lookup makes the session read its files
             from_file_only(session, self.place.credentials_file)
         region = self.place.region or session.get_config_variable("region") or DEFAULT_REGION
         session.set_config_variable("region", region)  # also for the services that give credentials
@@ -187,13 +190,14 @@ class Requests:
         async with asyncio.timeout(ATTEMPT_S):
             client = await stack.enter_async_context(connecting)
         client.meta.events.register("before-call.s3.CompleteMultipartUpload", _allow_silence)
-        # with '*' for the service it comes before the library's own check, which takes such an answer for a torn one
+        # '*' as the service runs this before the library's own check, which would consider such a
+        # response truncated.
         client.meta.events.register("before-parse.*.CompleteMultipartUpload", _trim)
         return client
 
 
 def library() -> tuple[Any, Any]:
-    """The classes that are needed of aiobotocore; loading it takes most of a second.
+    """Import the aiobotocore classes that we need, which takes most of a second.
 
     Raises:
         StoreError: it is not installed.
@@ -210,7 +214,7 @@ def library() -> tuple[Any, Any]:
 
 def _session(place: Place) -> tuple[Any, Any]:
     AioConfig, AioSession = library()  # noqa: N806
-    for name in ("botocore", "aiobotocore"):  # at DEBUG they write down requests with their tokens
+    for name in ("botocore", "aiobotocore"):  # at DEBUG they log requests with their tokens
         if logging.getLogger(name).level == logging.NOTSET:
             logging.getLogger(name).setLevel(logging.WARNING)
     session = AioSession(profile=place.profile or None)
@@ -230,7 +234,8 @@ def _session(place: Place) -> tuple[Any, Any]:
 
 
 def _allow_silence(params: dict[str, Any], **_: Any) -> None:
-    """Wait longer for the first word than with other requests: some servers say nothing while they work."""
+    """Wait longer for the first byte than with other requests: some servers send nothing while they
+    work."""
     params["context"]["read_timeout"] = COMPLETION_SILENCE_S
 
 

@@ -1,7 +1,7 @@
-"""As whom requests go out where a node names a file with credentials: as the file says, or not at all.
+"""If a node names a credentials file, requests use that file's credentials or fail.
 
-aiobotocore asks the environment, roles and the host before it looks into a file, which would sign requests for an account that
-nobody meant.
+aiobotocore tries the environment, roles and instance metadata before a file, which could sign
+requests with an unintended account.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NAMED = (
     "login",
     "custom-process",
 )
-"""Where a section of such a file can have credentials come from, as aiobotocore calls it."""
+"""The credential providers that a section of such a file can use, by aiobotocore's names."""
 
 
 def from_file_only(session: Any, path: str) -> None:
@@ -34,11 +34,11 @@ def from_file_only(session: Any, path: str) -> None:
     profile = session.get_config_variable("profile") or "default"
     section = _section(path, profile)
     session.set_config_variable("credentials_file", path)
-    # told outright, it goes before what the environment says of roles
+    # An explicit profile takes precedence over roles in the environment.
     session.set_config_variable("profile", profile)
     resolver = session.get_component("credential_provider")
     named = [one for one in resolver.providers if one.METHOD in _NAMED]
-    if "role_arn" not in section:  # else the keys beside it are those that may take the role
+    if "role_arn" not in section:  # otherwise its keys only serve to assume the role
         named.sort(key=lambda one: one.METHOD != _STATIC)
     resolver.providers = named
 
@@ -53,7 +53,7 @@ def _section(path: str, name: str) -> Mapping[str, str]:
     parser = configparser.RawConfigParser(default_section="")
     try:
         parser.read_string(data.decode())
-    except (configparser.Error, UnicodeDecodeError):  # whose texts have lines of the file
+    except (configparser.Error, UnicodeDecodeError):  # their messages quote the file
         raise StoreError(
             f"The S3 credentials file {path} cannot be read: it needs sections such as [default] with lines such as "
             "aws_access_key_id = …"

@@ -1,6 +1,8 @@
-"""What went wrong at an S3 endpoint, and what to do: try again, or tell people how to help it. Pure.
+"""What went wrong at an S3 endpoint, and what to do: try again, or tell the user how to fix it.
+Pure.
 
-Errors of the libraries are not passed on: their texts are the server's. What is told is the code, and advice of ours.
+Library errors are not passed on, because the server controls their text. We report the code and our
+own advice.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class Failure(Struct, frozen=True):
 
 
 class Incomplete(Exception):
-    """Fewer bytes arrived than were announced, or others than were stored."""
+    """Fewer bytes arrived than were announced, or they differ from those stored."""
 
 
 _NEEDS = (
@@ -143,7 +145,7 @@ _BY_CLASS: dict[str, tuple[Kind, str]] = {
 
 
 def understand(error: Exception) -> Failure:
-    """What a request's exception means."""
+    """Classify a request's exception."""
     response = getattr(error, "response", None)
     if isinstance(response, dict) and isinstance(response.get("Error"), dict):
         return _answered(response)
@@ -158,7 +160,7 @@ def understand(error: Exception) -> Failure:
 
 
 def _answered(response: dict[str, object]) -> Failure:
-    """An error that the server itself told."""
+    """Classify an error response from the server."""
     told, meta = response["Error"], response.get("ResponseMetadata")
     assert isinstance(told, dict)
     meta = meta if isinstance(meta, dict) else {}

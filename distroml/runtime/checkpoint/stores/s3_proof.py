@@ -1,7 +1,8 @@
-"""What a server keeps of ``If-None-Match: *``, tried out with the object ``PROBE``.
+"""Tests with the object ``PROBE`` whether a server honors ``If-None-Match: *``.
 
-A single upload must keep it, or the store is refused. An upload in parts has it on the request that ends it, where some servers
-(older Ceph, NetApp StorageGRID) take it and do not heed it. So that is tried out too, before the first large file.
+A single-request upload must honor it, or the store is refused. A multipart upload sends it with the
+completion request, where some servers (older Ceph, NetApp StorageGRID) accept but ignore it. So
+that is tested too, before the first large file.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from distroml.runtime.checkpoint.stores.s3_errors import Kind
 
 
 class Condition(Enum):
-    """What becomes of ``If-None-Match`` at the end of an upload in parts."""
+    """How the server treats ``If-None-Match`` when completing a multipart upload."""
 
     KEPT = "of two writers one fails"
     IGNORED = "the later writer replaces what is there"
@@ -38,7 +39,7 @@ async def condition_of_parts(
         complete: sends the one that ends an upload.
 
     Raises:
-        Refused: the server does not answer the question.
+        Refused: the test was inconclusive because a request failed.
     """
     begun = await do("create_multipart_upload", Key=key, ChecksumAlgorithm="SHA256")
     upload, ended = {"Key": key, "UploadId": begun["UploadId"]}, False

@@ -1,7 +1,7 @@
-"""Deleting objects, on servers that take a list of them and on those that do not.
+"""Deleting objects, on servers with and without bulk delete.
 
-aiobotocore sends a list with a checksum of today's kind, and older servers want ``Content-MD5`` and refuse it. A request for a single
-object needs neither, so that is what they get.
+aiobotocore sends a bulk delete with a modern checksum, which older servers reject because they want
+``Content-MD5``. Single deletes need neither, so they are the fallback.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from distroml.runtime.checkpoint.stores.s3_client import Refused
 from distroml.runtime.checkpoint.stores.s3_errors import Kind
 
 LISTED_AT_ONCE = 1000
-"""S3 takes no more in a request."""
+"""S3's limit per request."""
 SINGLE_AT_ONCE = 16
 
 _GONE = ("NoSuchKey", "NoSuchVersion")
@@ -28,7 +28,7 @@ class Removal:
 
     Args:
         do: sends a request for the bucket.
-        told: which store it is, for people.
+        told: the store's name in messages.
     """
 
     def __init__(self, do: Callable[..., Awaitable[dict[str, Any]]], told: str) -> None:
@@ -37,7 +37,7 @@ class Removal:
         self._keeps_versions = False
 
     async def delete(self, keys: Sequence[str]) -> None:
-        """Delete them; fine where one does not exist.
+        """Delete the objects; a missing one is not an error.
 
         Raises:
             Refused: a request failed.
@@ -49,7 +49,7 @@ class Removal:
                 await self._delete_singly(some)
 
     async def _delete_list(self, keys: Sequence[str]) -> bool:
-        """False where the server refuses to be asked so."""
+        """Delete in bulk. False if the server rejects bulk deletes."""
         objects = [{"Key": key} for key in keys]
         try:
             answer = await self._do("delete_objects", Delete={"Objects": objects})
@@ -82,7 +82,7 @@ class Removal:
                 raise
 
     def _look_for_versions(self, deleted: Sequence[dict[str, Any]]) -> None:
-        """Say once that deleting frees no room here."""
+        """Warn once if the bucket is versioned, since deleting then frees no space."""
         if not self._keeps_versions and any(one.get("DeleteMarker") for one in deleted):
             self._keeps_versions = True
             _log.warning(

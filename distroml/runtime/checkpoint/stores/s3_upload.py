@@ -1,10 +1,12 @@
 """A file on its way to S3, piece by piece in any order.
 
-A part is sent as soon as it is complete; ``LoopThread.upload_slots`` says how many may be held, so ``write`` waits where the
-network is slower than the writer. What has a size of one part or less becomes one request at ``publish``. Nothing is visible
-before ``publish``; what was sent is aborted if that is never reached, and by ``remove_orphans`` if this process dies.
+A part is sent as soon as it is complete; ``LoopThread.upload_slots`` says how many may be held, so
+``write`` waits if the network is slower than the writer. A file of one part or less becomes one
+request at ``publish``. Nothing is visible before ``publish``; what was sent is aborted if that is
+never reached, and by ``remove_orphans`` if this process dies.
 
-The object carries a mark of its upload. Where the answer to the last request was lost, it tells whose object is there.
+The object carries a unique mark of its upload. If the last response is lost, the mark shows whose
+object it is.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from distroml.runtime.checkpoint.stores.s3_errors import Kind
 from distroml.runtime.checkpoint.stores.s3_proof import Condition
 
 MARK_KEY = "upload"
-"""Key of the mark among the metadata of an object that came in parts."""
+"""Metadata key of the mark on a multipart object."""
 
 _T = TypeVar("_T")
 
@@ -38,8 +40,8 @@ class Upload:
     Args:
         key: of the object.
         path: the same, for errors.
-        create: makes the object of a small file's bytes; False where there is one.
-        condition: what the server makes of ``If-None-Match`` at the end of a large one.
+        create: creates the object from a small file's bytes; False if it exists.
+        condition: how the server treats ``If-None-Match`` at the end of a large one.
     """
 
     def __init__(
@@ -90,7 +92,7 @@ class Upload:
             self._result(future)
 
     def publish(self) -> bool:
-        """Make the object of its parts; False where there is one by that name."""
+        """Complete the upload; False if an object of that name exists."""
         if self._whole is not None:
             return self._result(self._thread.submit(self._create(self._whole)))
         parts = [self._result(future) for future in self._sending]
@@ -100,7 +102,7 @@ class Upload:
         return created
 
     def close(self) -> None:
-        """Abort what was not published, as well as that can be done now."""
+        """Abort the upload if it was not published (best effort)."""
         for future in self._sending:
             future.cancel()
         wait(self._sending)
@@ -112,7 +114,7 @@ class Upload:
     # --- parts -------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """Have an upload, before the first part is sent."""
+        """Create the multipart upload before the first part is sent."""
         with self._lock:
             if not self._upload_id:
                 request = self._do(
@@ -157,10 +159,10 @@ class Upload:
 
     async def _complete(self, parts: list[dict[str, Any]]) -> bool:
         ordered = sorted(parts, key=lambda part: int(part["PartNumber"]))
-        # Whoever publishes where the server does not guard names has one of its own; a look costs little all the same.
+        # If the server does not guard names, each writer uses a unique one, but checking is cheap.
         if self._condition is not Condition.KEPT and await self._there() is not None:
             return False
-        # also where it is ignored: the server may be a newer one by now
+        # Send it even if the probe found it ignored: the server may have been upgraded since.
         guard = {} if self._condition is Condition.REFUSED else {"IfNoneMatch": "*"}
         try:
             await self._requests.complete(

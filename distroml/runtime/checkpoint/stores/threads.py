@@ -1,7 +1,7 @@
 """Calls of stores from an event loop: each store has threads of its own, so that one that hangs holds up no other.
 
-A call that hangs cannot be ended. Whoever waits for it is told after a while; its thread, and its place among those of
-this store, stay taken until the store answers. That a network drive is gone costs a few threads, never all.
+A hung call cannot be cancelled. Its caller times out, but its thread and its slot stay occupied
+until the store answers. A lost network drive thus costs a few threads, never all.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from distroml.errors import StoreError
 
 MAX_STORES = 64
-"""With calls under way at the same time."""
+"""Limit on stores with calls in progress at the same time."""
 
 _T = TypeVar("_T")
 
@@ -25,7 +25,7 @@ class StoreThreads:
     """Threads for the calls of one purpose; used from one event loop.
 
     Args:
-        purpose: how they are called.
+        purpose: the threads' name.
         each: calls at a time per store; further ones wait for their turn.
     """
 
@@ -39,7 +39,7 @@ class StoreThreads:
         return self._calls.get(store, 0) >= self._each
 
     async def run(self, store: str, work: Callable[[], _T], limit_s: float) -> _T:
-        """What ``work`` returns or raises.
+        """Run ``work`` in one of the store's threads and return its result.
 
         Args:
             store: its name, as in specs.
@@ -55,7 +55,7 @@ class StoreThreads:
             if call.done():
                 return call.result()
         finally:
-            call.cancel()  # one that still waits for its turn
+            call.cancel()  # only affects a call that is still queued
         raise StoreError(f"The checkpoint store {store} has not answered for {limit_s:.0f} s.")
 
     def close(self) -> None:
@@ -79,7 +79,7 @@ class StoreThreads:
         return submitted
 
     def _ended(self, loop: asyncio.AbstractEventLoop, store: str, _: Future[Any]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody counts any more
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the count no longer matters
             loop.call_soon_threadsafe(self._release, store)
 
     def _release(self, store: str) -> None:
