@@ -18,7 +18,7 @@ from msgspec import Struct
 from distroml.errors import InvalidSpec
 from distroml.runtime.script.contract import LATE
 from distroml.runtime.script.inside import line
-from distroml.runtime.script.news import News, NewsPipe, Started, Waits
+from distroml.runtime.script.news import Met, News, NewsPipe, Started, Waits
 from distroml.runtime.script.processes import die_with_parent, send
 from distroml.runtime.script.tenancy import Tenancy
 
@@ -68,6 +68,7 @@ class Program:
         """Whether it is Python from its first moment on, and has loaded ``inside``."""
         self.waits_before = ""
         """What it was about to do when it came to its gate."""
+        self.has_met = False
         self._unheard: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -140,6 +141,8 @@ class Program:
             self._unheard.append(one)
             if isinstance(one, Started):
                 self.can_be_fenced |= one.pid == self.pid and _is_python(self.launch)
+            elif isinstance(one, Met):
+                self.has_met = True
             elif isinstance(one, Waits):
                 self.waits_before = one.before
 

@@ -21,6 +21,8 @@ AFTER_STEP_S = 0.5
 """It starts so long after the script's first step, so as not to slow down that of another rank."""
 AFTER_IMPORTS_S = 3.0
 """Or, where no steps are seen, after the script has imported nothing for so long."""
+BEFORE_MEETING_S = 15.0
+"""The same for a script that uses torch and has not met the other ranks: it is probably still starting."""
 MAX_STARTS = 3
 """In one generation, where it is killed: for want of memory, perhaps."""
 _NOT_READY = "its standby process was not ready yet"
@@ -131,8 +133,14 @@ class Reserve:
 def _is_due(running: Program, stepped_s: float | None) -> bool:
     if stepped_s is not None:
         return time.monotonic() - stepped_s >= AFTER_STEP_S
+    imports = running.file(line.IMPORTS)
     try:
-        return abs(time.time() - running.file(line.IMPORTS).stat().st_mtime) >= AFTER_IMPORTS_S
+        quiet_s = abs(time.time() - imports.stat().st_mtime)
+        if quiet_s < AFTER_IMPORTS_S:
+            return False
+        return (
+            running.has_met or quiet_s >= BEFORE_MEETING_S or b"torch" not in imports.read_bytes()
+        )
     except OSError:
         return False
 
