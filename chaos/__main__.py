@@ -24,6 +24,7 @@ from chaos.kinds import KINDS, Kind, Need, UnknownFault, chosen, possible
 from chaos.network import NetworkUnusable
 from chaos.objects import NoObjects
 from chaos.records import JobEnded, Violation, read_history
+from chaos.specs import SCRIPTS, WITH_TORCH
 from chaos.tally import Tally
 
 HELD, BROKEN, NOTHING = 0, 1, 2
@@ -79,7 +80,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     one = commands.add_parser("run", help="one run: faults drawn from a seed, then the judgement")
-    _common(one)
+    _common(one, scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH))
     one.add_argument("--seed", type=int, help="of schedule and clients (default: a fresh one, printed)")  # fmt: skip
     one.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
     one.set_defaults(do=_run)
@@ -97,7 +98,7 @@ def _parser() -> argparse.ArgumentParser:
     verdict.set_defaults(do=_judge)
 
     soak = commands.add_parser("soak", help="many seeds, and a tally over all")
-    _common(soak)
+    _common(soak, scripts="all")
     soak.add_argument("--hours", type=_hours, default=2.0, metavar="H", help="(default: 2)")
     soak.add_argument("--seed", type=int, help="of the first run (default: a fresh one, printed)")
     soak.add_argument("--duration", type=_duration, default=SOAK_RUN_S, metavar="S", help=f"of each run's faults, s (default: {SOAK_RUN_S:g})")  # fmt: skip
@@ -112,10 +113,11 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _common(parser: argparse.ArgumentParser) -> None:
+def _common(parser: argparse.ArgumentParser, *, scripts: str) -> None:
     parser.add_argument("--faults", default="all", metavar="WHICH", help="families and kinds, comma-separated (default: all)")  # fmt: skip
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3, help="voters (default: 3)")
     parser.add_argument("--jobs", type=_jobs, default=2, metavar="N", help="training jobs at a time (default: 2)")  # fmt: skip
+    parser.add_argument("--scripts", type=_scripts, default=scripts, metavar="WHICH", help=f"script jobs that take turns beside them: all, none, or some of {','.join(SCRIPTS)} (default: {scripts})")  # fmt: skip
     parser.add_argument("--no-namespaces", action="store_true", help="loopback addresses, without faults of the network")  # fmt: skip
     _keep(parser)
 
@@ -144,6 +146,7 @@ def _plan(given: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Pl
         schedule=schedule.draw(seed, given.duration, given.nodes, kinds),
         kinds=tuple(kind.name for kind in kinds),
         jobs=given.jobs,
+        scripts=given.scripts,
         namespaces=not given.no_namespaces,
     )
 
@@ -226,7 +229,7 @@ def _mutants(given: argparse.Namespace) -> int:
 async def _usable(given: argparse.Namespace) -> tuple[Kind, ...]:
     """What was asked for and can be inflicted here; what cannot is told, and refused where it was named."""
     kinds = chosen(given.faults)
-    found = await machine.look(namespaces=not given.no_namespaces)
+    found = await machine.look(namespaces=not given.no_namespaces, scripts=bool(given.scripts))
     usable = possible(kinds, found.has)
     named = {word.strip() for word in given.faults.split(",")}
     left_out = [kind for kind in kinds if kind not in usable]
@@ -300,6 +303,15 @@ def _hours(text: str) -> float:
 
 def _jobs(text: str) -> int:
     return round(_between(text, 1, 16, "jobs"))
+
+
+def _scripts(text: str) -> tuple[str, ...]:
+    names = {word.strip() for word in text.split(",")}
+    if names not in ({"all"}, {"none"}) and not names <= SCRIPTS.keys():
+        raise argparse.ArgumentTypeError(
+            f"{text!r} must be all, none, or some of {','.join(SCRIPTS)}"
+        )
+    return tuple(name for name in SCRIPTS if names & {name, "all"})
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from typing import Any
 
 from chaos.api import Answer, Api
 from chaos.records import Operation
+from chaos.scripts.saves import step_of
 from chaos.target import Target
 
 READ_TIMEOUT_S = 4.0
@@ -151,6 +152,11 @@ class Recorder:
             node=node,
         )
 
+    async def read_files(self, job_id: str) -> Answer:
+        """What the cluster keeps of a script's folder."""
+        path = f"/api/jobs/{job_id}/files"
+        return await self._do("read_files", "GET", path, shown=_shown_files, job_id=job_id)
+
     async def _do(
         self,
         kind: str,
@@ -230,6 +236,11 @@ def _shown_checkpoints(page: Any) -> Result:
         "save_request": page["save_request"],
         "saved_request": page["saved_request"],
     }
+
+
+def _shown_files(page: Any) -> Result:
+    steps = [step_of(one["path"]) for one in page["files"] if one["type"] == "file"]
+    return {"save_step": max(steps, default=0)}
 
 
 def _shown_request(view: Any) -> Result:

@@ -37,6 +37,7 @@ from distroml.security.credentials import new_key
 
 PEER_PORT, HTTP_PORT = 7101, 8101
 NODE_DISK_MIB, STORE_DISK_MIB = 192, 1024
+SLOTS = 3
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 45.0
 POLL_S = 0.05
@@ -204,7 +205,7 @@ class Cluster:
         folder: Path,
         *,
         nodes: int = 3,
-        slots: int = 3,
+        slots: int = SLOTS,
         mutant: Sequence[edits.Edit] = (),
         namespaces: bool = True,
         objects: bool = True,
@@ -369,6 +370,10 @@ class Cluster:
             self.history.close()
 
     # --- what there is ---
+
+    def processes(self, role: Role) -> list[Process]:
+        """What runs in this role now, on all nodes."""
+        return [process for process in marked(self._mark) if process.role is role]
 
     async def wait_warm(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Until every node that is not held serves and can fork workers.

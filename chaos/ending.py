@@ -10,6 +10,8 @@ from typing import Any
 
 from chaos.api import Answer, Api
 from chaos.records import Incident, JobEnded
+from chaos.scripts.saves import RESULT
+from chaos.specs import SCRIPTS
 from chaos.target import Target
 from distroml.model import TERMINAL
 
@@ -62,7 +64,12 @@ async def read_ended(
     page = await ask(f"/api/jobs/{job_id}/checkpoints", consistency="linearizable")
     rows = page[0]["checkpoints"] if page else []
     verified, samples = await _examined(ask, job_id, rows)
-    if completed:
+    digest = None
+    if completed and view["name"] in SCRIPTS:
+        written = await ask(f"/api/jobs/{job_id}/files/{RESULT}", consistency="linearizable")
+        digest = str(written[0]) if written else None
+    elif completed:
+        digest = str(result["state_digest"])
         samples[int(result["step"])] = str(result["sample_digest"])
     return JobEnded(
         at_s=target.clock(),
@@ -72,7 +79,7 @@ async def read_ended(
         state=view["status"],
         losses=await _losses(ask, job_id),
         samples=samples,
-        model_sha256=str(result["state_digest"]) if completed else None,
+        model_sha256=digest,
         checkpoints=verified,
         error=ask.error,
         total_steps=view["total_steps"],

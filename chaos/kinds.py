@@ -16,6 +16,7 @@ class Family(StrEnum):
     """What is broken."""
 
     PROCESS = "process"
+    SCRIPT = "script"
     NETWORK = "network"
     DISK = "disk"
     STORE = "store"
@@ -23,7 +24,7 @@ class Family(StrEnum):
 
 
 class Need(StrEnum):
-    """What a fault needs of the machine."""
+    """What a fault needs of the machine, or of the run."""
 
     NAMESPACES = "namespaces"
     """A network namespace per node: root, iproute2 and nftables."""
@@ -33,6 +34,8 @@ class Need(StrEnum):
     """A kernel with the queueing discipline netem, or with taps and traffic control for ``chaos.delayer``."""
     OBJECTS = "objects"
     """An object store like S3: the packages moto and aiobotocore."""
+    SCRIPTS = "scripts"
+    """Script jobs among the workloads."""
 
 
 class Kind(Struct, frozen=True, kw_only=True):
@@ -55,6 +58,7 @@ _DOWN = (0.3, 10.0)
 _P, _N, _D, _S = Family.PROCESS, Family.NETWORK, Family.DISK, Family.STORE
 _CUT = (Need.NAMESPACES,)
 _OBJECTS = (Need.OBJECTS,)
+_SCRIPTS = (Need.SCRIPTS,)
 
 KINDS: tuple[Kind, ...] = (
     Kind(name="worker-kill", family=_P, does="SIGKILL of one worker", choices={"count": (1,)}),
@@ -148,6 +152,47 @@ KINDS: tuple[Kind, ...] = (
         does="kills a node's agent again and again, soon after each start",
         lasts_s=(3.0, 15.0),
         choices={"node": ("follower", "any"), "up_s": (0.1, 0.6, 1.5)},
+    ),
+    Kind(
+        name="script-kill",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="SIGKILL or SIGTERM of one or several scripts; their workers stay",
+        choices={"count": (1, 1, 4), "signal": ("SIGKILL", "SIGTERM")},
+    ),
+    Kind(
+        name="script-stop",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="SIGSTOP of a script, then SIGCONT",
+        lasts_s=_BLINK_OR_LONG,
+    ),
+    Kind(
+        name="script-orphaned",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="SIGKILL of a script's worker, which leaves the script's child behind",
+    ),
+    Kind(
+        name="kill-in-save",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="kills a script, its worker or its node while a save is half written",
+        lasts_s=_DOWN,
+        choices={"then": ("script", "worker", "node")},
+    ),
+    Kind(
+        name="standby-kill",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="SIGKILL of a standby process, and of the script that it is to replace",
+    ),
+    Kind(
+        name="standby-stop",
+        family=Family.SCRIPT,
+        needs=_SCRIPTS,
+        does="SIGSTOP of a standby process and SIGKILL of the script that it is to replace, then SIGCONT",
+        lasts_s=_BLINK_OR_LONG,
     ),
     Kind(
         name="partition",
@@ -263,6 +308,13 @@ KINDS: tuple[Kind, ...] = (
         does="flips a bit in a file of a checkpoint, and perhaps kills all workers of its job",
         lasts_s=(3.0, 12.0),
         choices={"checkpoint": ("newest", "any"), "then_kill": (True, False)},
+    ),
+    Kind(
+        name="blobs-flipped",
+        family=_D,
+        does="flips a bit in each blob of code and folders on a node, and kills a script; of a minority per run",
+        needs=_SCRIPTS,
+        choices={"node": _NODE},
     ),
     Kind(
         name="directory-lost",

@@ -20,11 +20,11 @@ class Machine(Struct, frozen=True):
     lacks: dict[Need, str]
 
 
-async def look(*, namespaces: bool = True) -> Machine:
+async def look(*, namespaces: bool = True, scripts: bool = True) -> Machine:
     """Try namespaces, delays and small file systems, and look for what makes an object store.
 
     Args:
-        namespaces: False: they are not wanted.
+        namespaces, scripts: False: they are not wanted.
     """
     await leftovers.remove_of_dead_harnesses()
     lacks: dict[Need, str] = {}
@@ -43,6 +43,8 @@ async def look(*, namespaces: bool = True) -> Machine:
         lacks[Need.DISKS] = "file systems can be mounted by root only, and not in every container"
     if no_objects := missing_for_objects():
         lacks[Need.OBJECTS] = no_objects
+    if not scripts:
+        lacks[Need.SCRIPTS] = "script jobs were switched off"
     return Machine(frozenset(set(Need) - lacks.keys()), lacks)
 
 

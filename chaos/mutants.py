@@ -35,6 +35,7 @@ class Mutant(Struct, frozen=True, kw_only=True):
     planned: tuple[Planned, ...]
     specs: tuple[str, ...] = ("digits-elastic",)
     jobs: int = 2
+    scripts: tuple[str, ...] = ()
     short: bool = False
     """Belongs to the set that is played with every build."""
 
@@ -66,6 +67,7 @@ async def play(mutant: Mutant, folder: Path) -> Verdict:
         kinds=tuple(sorted({one.kind for one in mutant.planned})),
         jobs=mutant.jobs,
         specs=mutant.specs,
+        scripts=mutant.scripts,
         mutant=mutant.name,
         edits=mutant.edits,
         end_timeout_s=END_TIMEOUT_S,
@@ -253,6 +255,40 @@ MUTANTS: tuple[Mutant, ...] = (
         caught_by=("streams", "fencing"),
         duration_s=14.0,
         planned=_every("agent-kill", (4.0, 9.0), 0.5, node="any"),
+    ),
+    Mutant(
+        name="scripts-linger",
+        breaks="the next generation of a script starts without the last one having been ended",
+        edits=(
+            Edit(
+                module="distroml.runtime.script.processes",
+                old="def end_all(",
+                new="def end_all(but_for: object = ()) -> None: ...\ndef _unused(",
+            ),
+        ),
+        caught_by=("one_generation",),
+        duration_s=14.0,
+        planned=_every("script-kill", (4.0, 8.0, 12.0), count=1, signal="SIGKILL"),
+        specs=(),
+        jobs=0,
+        scripts=("plain",),
+    ),
+    Mutant(
+        name="half-saves-stay",
+        breaks="the files of a save that a script did not finish are left in its folder",
+        edits=(
+            Edit(
+                module="distroml.runtime.folder.restoring",
+                old="class Restorer:",
+                new="def remove(path: object) -> None: ...\nclass Restorer:",
+            ),
+        ),
+        caught_by=("saves",),
+        duration_s=12.0,
+        planned=_every("kill-in-save", (3.0, 6.0, 9.0), then="script"),
+        specs=(),
+        jobs=0,
+        scripts=("plain",),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from chaos.scripts import witness
+
 MARK = "CHAOS_RUN"
 """Variable that every process of a run inherits; its value names the harness, see ``own_mark``."""
 NODE = "CHAOS_NODE"
@@ -23,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 _PROC = Path("/proc")
 _START_TIME = 19
 """Place of the start time behind the command's name in ``/proc/PID/stat``."""
-_STATE = 0
+_STATE, _PARENT = 0, 1
 
 
 def environ_of(mark: str, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
@@ -38,6 +40,10 @@ class Role(StrEnum):
     AGENT = "agent"
     FORKSERVER = "forkserver"
     WORKER = "worker"
+    SCRIPT = "script"
+    STANDBY = "standby"
+    """A script that does not know its generation yet."""
+    CHILD = "child of a script"
     OTHER = "other"
 
 
@@ -50,6 +56,8 @@ class Process(Struct, frozen=True):
     mark: str
     node: str
     role: Role
+    name: str = ""
+    parent: int = 0
 
     def signal(self, number: int) -> bool:
         """Send a signal; False where the process is gone."""
@@ -80,10 +88,14 @@ class Process(Struct, frozen=True):
 def start_time(pid: int) -> int | None:
     """When a process started, in clock ticks since boot; None where it has ended."""
     try:
-        fields = (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
+        fields = _stat(pid)
     except OSError:
         return None
     return None if fields[_STATE] in ("Z", "X") else int(fields[_START_TIME])
+
+
+def _stat(pid: int) -> list[str]:
+    return (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
 
 
 def own_mark() -> str:
@@ -112,24 +124,30 @@ def _look(pid: int) -> Process | None:
     started = start_time(pid)
     directory = _PROC / str(pid)
     try:
-        environ = dict(
-            part.split("=", 1)
-            for part in (directory / "environ").read_bytes().decode(errors="replace").split("\0")
-            if "=" in part
-        )
+        variables = (directory / "environ").read_bytes().decode(errors="replace")
+        if MARK not in variables:  # most processes; faults that wait for a moment look often
+            return None
+        environ = dict(part.split("=", 1) for part in variables.split("\0") if "=" in part)
         command = (directory / "cmdline").read_bytes().decode(errors="replace").split("\0")
         name = (directory / "comm").read_text().strip()
+        parent = int(_stat(pid)[_PARENT])
     except OSError:
         return None
     if started is None or MARK not in environ:
         return None
-    return Process(pid, started, environ[MARK], environ.get(NODE, ""), _role(command, name))
+    return Process(
+        pid, started, environ[MARK], environ.get(NODE, ""), _role(command, name), name, parent
+    )
 
 
 def _role(command: list[str], name: str) -> Role:
-    """By the command line and by the name that a worker gives itself after the fork."""
+    """By the command line and by the name that a worker or a script gives itself."""
     if any(part.endswith(".forkserver") for part in command):
         return Role.WORKER if name.startswith("dml-") else Role.FORKSERVER
     if any(part in ("chaos.under_test.node", "distroml.node") for part in command):
         return Role.AGENT
+    if any(part.startswith("chaos.scripts.") for part in command):
+        if name in (witness.RUNNING, witness.SAVING):
+            return Role.SCRIPT
+        return Role.CHILD if name == witness.CHILD else Role.STANDBY
     return Role.OTHER

@@ -47,13 +47,13 @@ class FaultBegan(Struct, frozen=True, kw_only=True, tag="fault"):
     kind: str
     """A name of ``python -m chaos list-faults``."""
     family: str
-    """process, network, disk, store or time."""
+    """process, script, network, disk, store or time."""
     nodes: tuple[str, ...]
     """Whom it hits."""
     detail: dict[str, Any]
     """Its parameters, and what was found in place when it struck (pids, job, leader, file)."""
     during: str = ""
-    """What it was aimed at, where it waited for that: recovery, commit, election."""
+    """What it was aimed at, where it waited for that: recovery, commit, election, save."""
 
 
 class FaultEnded(Struct, frozen=True, kw_only=True, tag="fault_ended"):
@@ -74,7 +74,7 @@ class Operation(Struct, frozen=True, kw_only=True, tag="operation"):
     node: str
     """Whom it asked."""
     kind: str
-    """submit, cancel, stop, read_job, read_jobs, read_checkpoints, checkpoint_now."""
+    """submit, cancel, stop, read_job, read_jobs, read_checkpoints, read_files, checkpoint_now."""
     linearizable: bool = False
     outcome: Outcome
     job_id: str | None = None
@@ -210,7 +210,7 @@ class JobEnded(Struct, frozen=True, kw_only=True, tag="job_ended"):
     samples: dict[int, str]
     """Step to the rolling digest of the sample ids that were consumed."""
     model_sha256: str | None
-    """Of weights and optimizer state; None where it did not complete."""
+    """Of weights and optimizer state, or what a script wrote as its result; None where it did not complete."""
     checkpoints: dict[int, str] = {}
     """Each committed checkpoint that is listed: "" where it verifies, else what is wrong."""
     error: str = ""
@@ -223,6 +223,33 @@ class JobEnded(Struct, frozen=True, kw_only=True, tag="job_ended"):
     """How often a checkpoint was asked for, as the log counted."""
     reason: str = ""
     log_index: int | None = None
+
+
+class ScriptRan(Struct, frozen=True, kw_only=True, tag="script"):
+    """One start of a script, as it wrote that down itself; read when the faults were over."""
+
+    at_s: float
+    """When it learnt its generation."""
+    until_s: float
+    """Its last sign of life, or its child's."""
+    job_id: str
+    generation: int
+    rank: int
+    pid: int
+    folder: str
+    code: str
+    """Digest of the files that it was loaded from."""
+    submitted: str
+    """Digest of those that were submitted."""
+    save_step: int | None
+    """Of the highest save in its folder; 0: there was none; None: it does not save by itself."""
+    save_sha256: str
+    damage: str = ""
+    """What is wrong with that save."""
+
+    @property
+    def who(self) -> str:
+        return f"rank {self.rank} of generation {self.generation} of job {self.job_id}"
 
 
 class StateDigest(Struct, frozen=True, kw_only=True, tag="digest"):
@@ -272,6 +299,7 @@ Record = (
     | MemorySeen
     | Incident
     | JobEnded
+    | ScriptRan
     | StateDigest
     | Settled
     | Leftover

@@ -1,6 +1,6 @@
 """One run: a cluster, clients and observers, a schedule of faults, the aftermath, the judgement, the report.
 
-The folder of a run has ``plan.json``, ``history.jsonl``, ``nodes/NAME.log``, ``harness.log`` and the report. With the
+The folder of a run has ``plan.json``, ``history.jsonl``, ``nodes/NAME.log``, ``harness.log``, ``witnesses/`` and the report. With the
 plan it can be played again, with the history judged again.
 """
 
@@ -21,7 +21,7 @@ from msgspec import Struct
 import distroml
 from chaos import aftermath, leftovers, report
 from chaos.checkers import Limits, counts, judge
-from chaos.cluster import HTTP_PORT, PEER_PORT, CannotStart, Cluster
+from chaos.cluster import HTTP_PORT, PEER_PORT, SLOTS, CannotStart, Cluster
 from chaos.ending import END_TIMEOUT_S
 from chaos.kinds import BY_NAME, Need
 from chaos.observers import Observers
@@ -37,6 +37,7 @@ from chaos.records import (
     read_history,
 )
 from chaos.schedule import Schedule
+from chaos.shipping import witnessed
 from chaos.specs import OBJECTS, TRAINED, kept_in
 from chaos.under_test.edits import Edit
 from chaos.workload import Workload
@@ -44,6 +45,8 @@ from chaos.workload import Workload
 _log = logging.getLogger(__name__)
 
 PLAN = "plan.json"
+SCRIPT_SLOTS = 1
+"""More on each node, so that scripts have room beside the other jobs, and their five ranks need two nodes."""
 CORES, LOAD = "cores", "load"
 """Among the versions that a history tells: what the machine had, and what others did with it when the run began."""
 
@@ -62,6 +65,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """Training jobs at a time."""
     specs: tuple[str, ...] = tuple(TRAINED)
     """Names of the jobs that clients submit."""
+    scripts: tuple[str, ...] = ()
+    """Names of the script jobs, of which one at a time runs beside those."""
     namespaces: bool = True
     """Where the machine allows it."""
     mutant: str | None = None
@@ -101,6 +106,7 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
     cluster = Cluster(
         folder,
         nodes=schedule.nodes,
+        slots=SLOTS + (SCRIPT_SLOTS if plan.scripts else 0),
         mutant=plan.edits,
         namespaces=plan.namespaces,
         objects=not set(plan.specs).isdisjoint(kept_in(OBJECTS)),
@@ -123,7 +129,12 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
             )
         )
         workload = Workload(
-            cluster, schedule.seed, jobs=plan.jobs, specs=plan.specs, first=_aimed_at(schedule)
+            cluster,
+            schedule.seed,
+            jobs=plan.jobs,
+            specs=plan.specs,
+            first=_aimed_at(schedule),
+            scripts=plan.scripts,
         )
         await workload.prepare(references)
         player, enough, over = Player(cluster, schedule), asyncio.Event(), asyncio.Event()
@@ -143,6 +154,8 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
         await cluster.stop_nodes()
         for leftover in _left(cluster, known):
             cluster.history.write(leftover)
+        for start in witnessed(cluster.folder, cluster.clock()):
+            cluster.history.write(start)
         cluster.history.write(Ended(at_s=cluster.clock()))
     return player
 

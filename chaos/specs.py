@@ -16,7 +16,12 @@ VICTIM = "victim"
 Spec = dict[str, Any]
 
 FILE, OBJECTS = "file", "s3"
-_STORES: dict[str, tuple[str, ...]] = {"text": (FILE,), "cnn": (OBJECTS,), "wide": (OBJECTS, FILE)}
+_STORES: dict[str, tuple[str, ...]] = {
+    "text": (FILE,),
+    "cnn": (OBJECTS,),
+    "wide": (OBJECTS, FILE),
+    "cold": (FILE,),
+}
 """Where a job keeps its checkpoints: in the first of these that the run has, else on the nodes' own disks."""
 _SAVING = {"every_n_steps": 40, "keep_last": 3, "keep_every_n_steps": 200}
 
@@ -77,6 +82,35 @@ TRAINED: dict[str, Spec] = {
     },
 }
 
+SCRIPTS: dict[str, Spec] = {
+    "plain": {
+        "script": "python -m chaos.scripts.plain --steps 160",
+        "resources": {"workers": 2},
+    },
+    "sharded": {
+        "script": "python -m chaos.scripts.plain --steps 160 --sharded",
+        "resources": {"workers": 5, "min_workers": 3},
+    },
+    "cold": {
+        "script": "python -m chaos.scripts.plain --steps 110",
+        "resources": {"workers": 5},
+        "standby": False,
+    },
+    "ddp": {
+        "script": "python -m chaos.scripts.with_torch --steps 400",
+        "resources": {"workers": 2},
+    },
+    "elastic": {
+        "script": "python -m chaos.scripts.with_torch --steps 400 --elastic",
+        "resources": {"workers": 2},
+    },
+}
+"""Their code is ``chaos.scripts``, which ``chaos.shipping`` uploads for each job."""
+SHARDED = "sharded"
+"""The script whose saves are put together from several nodes."""
+WITH_TORCH = ("ddp", "elastic")
+"""Each start of these takes seconds of processor time."""
+
 _VICTIM: Spec = {
     "model": "mlp",
     "model_options": {"hidden": 16, "layers": 1},
@@ -94,9 +128,10 @@ def spec_of(name: str, stores: Mapping[str, str]) -> Spec:
     Args:
         stores: URLs of the stores that all nodes see, by kind.
     """
-    spec = _VICTIM if name == VICTIM else TRAINED[name]
+    spec = _VICTIM if name == VICTIM else (TRAINED | SCRIPTS)[name]
     found = [stores[kind] for kind in _STORES.get(name, ()) if kind in stores]
-    saving = {**_SAVING, "store": found[0]} if found else _SAVING
+    when = {} if name in SCRIPTS else _SAVING
+    saving = {**when, "store": found[0]} if found else when
     return {"name": name, "checkpointing": saving, "max_restarts": PATIENCE, **spec}
 
 

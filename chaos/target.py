@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Protocol
 
 from chaos.records import Record
@@ -35,6 +36,11 @@ class Target(Protocol):
 
     @property
     def nodes(self) -> Mapping[str, Node]: ...
+    @property
+    def folder(self) -> Path:
+        """Of the run; all nodes see it."""
+        ...
+
     @property
     def history(self) -> History: ...
     @property

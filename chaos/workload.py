@@ -16,7 +16,8 @@ from chaos.clients import Recorder
 from chaos.ending import read_ended, until_ended
 from chaos.following import TYPES, Follower
 from chaos.records import JobEnded
-from chaos.specs import TRAINED, VICTIM, spec_of
+from chaos.shipping import ship
+from chaos.specs import SCRIPTS, TRAINED, VICTIM, spec_of
 from chaos.target import Target
 
 REFERENCE_TIMEOUT_S = 300.0
@@ -42,6 +43,7 @@ class Workload:
         jobs: training jobs that are kept going at the same time.
         specs: names in ``specs.TRAINED``; all of them come before one comes again.
         first: names of which one is to be the first.
+        scripts: names in ``specs.SCRIPTS``; one of them is kept going beside the training jobs.
     """
 
     def __init__(
@@ -52,14 +54,17 @@ class Workload:
         jobs: int = 3,
         specs: Iterable[str] = tuple(TRAINED),
         first: Iterable[str] = (),
+        scripts: Iterable[str] = (),
     ) -> None:
         self._target = target
         self._seed = seed
         self._jobs = jobs
         self._names = tuple(specs)
+        self._scripts = tuple(scripts)
         self._prepared = False
-        self._active: dict[str, str] = {}
-        """Training jobs that were not seen to end, by id: the name."""
+        self._active: list[str] = []
+        """Ids of the training jobs that were not seen to end; without scripts, which save when they want to."""
+        self._active_scripts: list[str] = []
         self._known: list[str] = []
         self._followers: dict[asyncio.Task[None], str] = {}
         self._turns = in_turns(self._names, self._rng("names"), frozenset(first))
@@ -73,27 +78,34 @@ class Workload:
         """Play each specification undisturbed; those in ``known`` (from an earlier run on this machine) are taken over.
 
         Raises:
-            RuntimeError: a job did not complete, though nothing disturbed it.
+            ExceptionGroup: a job did not complete, though nothing disturbed it.
         """
-        references = [one for one in known if one.undisturbed and one.spec_name in self._names]
+        names = self._names + self._scripts
+        references = [one for one in known if one.undisturbed and one.spec_name in names]
         have = {one.spec_name for one in references}
         async with Api() as api:
             client = self._client(api, "reference")
-            for name in self._names:
-                if name in have:
-                    continue
-                job_id = await client.submit(name, spec_of(name, self._target.stores))
-                if job_id is None:
-                    raise RuntimeError(f"the undisturbed job {name} could not be submitted")
-                await until_ended(self._target, api, [job_id], REFERENCE_TIMEOUT_S)
-                one = await read_ended(self._target, api, job_id, undisturbed=True)
-                if one.state != "COMPLETED":
-                    raise RuntimeError(f"the undisturbed job {name} is {one.state}: {one.reason}")
-                references.append(one)
+
+            async def play(names: Sequence[str]) -> list[JobEnded]:
+                return [await self._reference(api, client, one) for one in names if one not in have]
+
+            async with asyncio.TaskGroup() as group:
+                lanes = [group.create_task(play(one)) for one in (self._names, self._scripts)]
+        references += [one for lane in lanes for one in lane.result()]
         for one in references:
             self._target.history.write(one)
         self._prepared = True
         return references
+
+    async def _reference(self, api: Api, client: Recorder, name: str) -> JobEnded:
+        job_id = await self._submit(client, name)
+        if job_id is None:
+            raise RuntimeError(f"the undisturbed job {name} could not be submitted")
+        await until_ended(self._target, api, [job_id], REFERENCE_TIMEOUT_S)
+        one = await read_ended(self._target, api, job_id, undisturbed=True)
+        if one.state != "COMPLETED":
+            raise RuntimeError(f"the undisturbed job {name} is {one.state}: {one.reason}")
+        return one
 
     async def run_until(self, stop: asyncio.Event) -> None:
         """Work until ``stop``; then no new operation begins, and streams are followed on (``finish``)."""
@@ -107,7 +119,13 @@ class Workload:
 
     async def _work(self, stop: asyncio.Event) -> None:
         async with Api() as api, asyncio.TaskGroup() as group:
-            group.create_task(self._keep_jobs(self._client(api, "keeper"), stop))
+            keeper = self._client(api, "keeper")
+            group.create_task(self._keep_jobs(keeper, stop, self._turns, self._active, self._jobs))
+            if self._scripts:
+                turns = in_turns(self._scripts, self._rng("scripts"), ())
+                shipper = self._client(api, "shipper")
+                group.create_task(self._keep_jobs(shipper, stop, turns, self._active_scripts, 1))
+                group.create_task(self._list_files(self._client(api, "lister"), stop))
             group.create_task(self._end_jobs(self._client(api, "ender"), stop))
             group.create_task(self._save(self._client(api, "saver"), stop))
             for number in range(READERS):
@@ -125,21 +143,33 @@ class Workload:
 
     # --- clients -------------------------------------------------------------------------------------------------
 
-    async def _keep_jobs(self, client: Recorder, stop: asyncio.Event) -> None:
-        """Replace each training job that has ended by a new one."""
+    async def _keep_jobs(
+        self,
+        client: Recorder,
+        stop: asyncio.Event,
+        turns: Iterator[str],
+        active: list[str],
+        count: int,
+    ) -> None:
+        """Keep ``count`` jobs ``active``: replace each that has ended by the one whose turn it is."""
         while not stop.is_set():
-            for job_id in list(self._active):
+            for job_id in list(active):
                 answer = await client.read_job(job_id, linearizable=client.rng.random() < 0.2)
                 if answer.ok and answer.body["finished_at"] is not None:
-                    del self._active[job_id]
-            if len(self._active) < self._jobs and not stop.is_set():
-                name = next(self._turns)
-                job_id_or_none = await client.submit(name, spec_of(name, self._target.stores))
-                if job_id_or_none is not None:
-                    self._active[job_id_or_none] = name
-                    self._know(job_id_or_none)
-                    self._follow(job_id_or_none)
+                    active.remove(job_id)
+            wanted = len(active) < count and not stop.is_set()
+            if wanted and (new := await self._submit(client, next(turns))):
+                active.append(new)
+                self._know(new)
+                self._follow(new)
             await _pause(stop, client.rng, KEEPER_PAUSE_S)
+
+    async def _submit(self, client: Recorder, name: str) -> str | None:
+        """Id of the new job; None where there is none, or that is not known."""
+        code = await ship(self._target, client.node(), client.new_key()) if name in SCRIPTS else {}
+        if code is None:
+            return None
+        return await client.submit(name, spec_of(name, self._target.stores) | code)
 
     async def _end_jobs(self, client: Recorder, stop: asyncio.Event) -> None:
         """Submit jobs that never end by themselves, and cancel or stop them."""
@@ -147,7 +177,7 @@ class Workload:
             await _pause(stop, client.rng, VICTIM_PAUSE_S)
             if stop.is_set():
                 return
-            job_id = await client.submit(VICTIM, spec_of(VICTIM, self._target.stores))
+            job_id = await self._submit(client, VICTIM)
             if job_id is None:
                 continue
             self._know(job_id)
@@ -159,8 +189,14 @@ class Workload:
         """Ask for checkpoints."""
         while not stop.is_set():
             if self._active:
-                await client.checkpoint_now(client.rng.choice(list(self._active)))
+                await client.checkpoint_now(client.rng.choice(self._active))
             await _pause(stop, client.rng, SAVER_PAUSE_S)
+
+    async def _list_files(self, client: Recorder, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            if self._active_scripts:
+                await client.read_files(client.rng.choice(self._active_scripts))
+            await _pause(stop, client.rng, READER_PAUSE_S)
 
     async def _read(self, client: Recorder, stop: asyncio.Event) -> None:
         rng = client.rng

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.records import JobEnded, Operation, Outcome, Settled, Violation
+from chaos.specs import WITH_TORCH
 from distroml.model import TERMINAL
 
 NAME = "comeback"
@@ -23,12 +24,14 @@ def check(history: History, limits: Limits) -> list[Violation]:
 def _times(history: History, limits: Limits) -> list[Violation]:
     found = []
     leader_s = limits.leader_s * limits.machine_factor
-    progress_s = limits.progress_s * limits.machine_factor
+    importing = {one.job_id for one in of(history, JobEnded) if one.spec_name in WITH_TORCH}
     for one in of(history, Settled):
         if one.leader_s is None or one.leader_s > leader_s:
             what = f"a leader was to be there within {leader_s:g} s and {_took(one.leader_s)}"
             found.append(violation(NAME, what, [one]))
         for job_id, took_s in one.progress_s.items():
+            import_s = limits.import_s if job_id in importing else 0.0
+            progress_s = (limits.progress_s + import_s) * limits.machine_factor
             if took_s is None or took_s > progress_s:
                 what = f"job {job_id} was to complete a step within {progress_s:g} s and {_took(took_s)}"
                 found.append(violation(NAME, what, [one], job_id=job_id))

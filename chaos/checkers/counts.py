@@ -1,13 +1,14 @@
 """Not a promise of the product, but of the harness: a run that did too little proves nothing, and must not pass.
 
 Judged by the numbers of faults that struck and of operations that ended well, for the length of the run; by that some job
-was compared with its undisturbed run, and by that the run came to its own end.
+was compared with its undisturbed run, by that scripts wrote down their starts, and by that the run came to its own end.
 """
 
 from __future__ import annotations
 
-from chaos.checkers.facts import History, Limits, of, violation
+from chaos.checkers.facts import History, Limits, of, starts_by_job, violation
 from chaos.records import Began, Ended, FaultBegan, JobEnded, Operation, Outcome, Violation
+from chaos.specs import SCRIPTS
 
 NAME = "counts"
 
@@ -35,6 +36,13 @@ def check(history: History, limits: Limits) -> list[Violation]:
             1.0,
         ),
     ]
+    scripts = {
+        one.job_id
+        for one in of(history, JobEnded)
+        if one.spec_name in SCRIPTS and one.state == "COMPLETED" and not one.undisturbed
+    }
+    witnessed = scripts & starts_by_job(history).keys()
+    wanted.append(("script jobs that wrote down a start", len(witnessed), len(scripts)))
     if began[0].faults:
         least = max(1.0, limits.faults_per_minute * duration_s / 60 / limits.machine_factor)
         wanted.append(("faults", len(of(history, FaultBegan)), least))

@@ -8,7 +8,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from chaos.records import Record, Violation
+from chaos.records import Record, ScriptRan, Violation
 
 History = Sequence[Record]
 
@@ -27,6 +27,8 @@ class Limits(Struct, frozen=True, kw_only=True):
     """How many times slower than a machine with a core per node this one may be."""
     leader_s: float = 2.0
     progress_s: float = 10.0
+    import_s: float = 20.0
+    """What a script may take besides, if it imports torch at each start."""
     rss_bytes: int = 400 * 1024**2
     """Of one agent."""
     rss_growth_bytes_per_hour: float = 64 * 1024**2
@@ -42,6 +44,14 @@ class Limits(Struct, frozen=True, kw_only=True):
 def of(history: History, kind: type[_R]) -> list[_R]:
     """All records of one kind, in order."""
     return [record for record in history if isinstance(record, kind)]
+
+
+def starts_by_job(history: History) -> dict[str, list[ScriptRan]]:
+    """The starts of each script job, in the order of generations and ranks."""
+    found: dict[str, list[ScriptRan]] = {}
+    for one in sorted(of(history, ScriptRan), key=lambda one: (one.generation, one.rank)):
+        found.setdefault(one.job_id, []).append(one)
+    return found
 
 
 def line(record: Struct) -> str:

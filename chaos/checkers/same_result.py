@@ -2,13 +2,15 @@
 
 Jobs of one name have the same specification and seed. Judged against the job of that name which was played before the
 faults: the final weights and optimizer state, the rolling digest of the sample ids at the end, and the loss of each step
-are the same, bit for bit.
+are the same, bit for bit. Of a script, the file with its result is the same, and each loss that was told: its saves do not wait
+for its metrics, so a node may take some of those with it.
 """
 
 from __future__ import annotations
 
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.records import JobEnded, Violation
+from chaos.specs import SCRIPTS
 
 NAME = "same_result"
 
@@ -39,7 +41,8 @@ def differences(reference: JobEnded, one: JobEnded) -> list[str]:
         found.append(
             f"weights and optimizer state are {_short(one.model_sha256)}, not {_short(reference.model_sha256)}"
         )
-    if missing := sorted(reference.losses.keys() - one.losses.keys()):
+    missing = sorted(reference.losses.keys() - one.losses.keys())
+    if missing and one.spec_name not in SCRIPTS:
         found.append(f"{len(missing)} steps have no loss, first step {missing[0]}")
     if more := sorted(one.losses.keys() - reference.losses.keys()):
         found.append(f"{len(more)} steps have a loss and should not be, first step {more[0]}")

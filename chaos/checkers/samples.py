@@ -6,7 +6,7 @@ and the result carry it. Judged by:
 - at every step of which a digest is known it is that of the undisturbed run: the steps up to there have consumed the same
   samples in the same order, none twice and none left out;
 - a step that was done again after a restore, and each rank that told of a step, told the loss of the undisturbed run;
-- a job that completed did all its steps: each from the first to the last has its loss, once.
+- a job that completed, and is no script, did all its steps: each from the first to the last has its loss, once.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.checkers.items import metric
 from chaos.records import JobEnded, Streamed, Violation
+from chaos.specs import SCRIPTS
 
 NAME = "samples"
 
@@ -53,7 +54,7 @@ def _digests(reference: JobEnded, one: JobEnded) -> list[Violation]:
 
 
 def _whole(one: JobEnded) -> list[Violation]:
-    if one.state != "COMPLETED" or one.total_steps is None:
+    if one.state != "COMPLETED" or one.total_steps is None or one.spec_name in SCRIPTS:
         return []
     missing = set(range(1, one.total_steps + 1)) - one.losses.keys()
     if not missing:

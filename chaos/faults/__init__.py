@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from chaos.faults import disk, network, process, store, time
+from chaos.faults import disk, network, process, script, store, time
 from chaos.faults.strike import Inflict
 
 INFLICT: dict[str, Inflict] = {
     **process.INFLICT,
+    **script.INFLICT,
     **network.INFLICT,
     **disk.INFLICT,
     **store.INFLICT,

@@ -18,8 +18,9 @@ from chaos.faults.strike import Inflict, Inflicted, Strike, TakeBack, Unfit
 from chaos.processes import Process, Role
 from chaos.schedule import minority
 from chaos.under_test.failpoints import Failpoints, SyncFault
+from distroml.trees import is_name
 
-RAFT = "raft"
+RAFT, BLOBS = "raft", "blobs"
 DYING_TIMEOUT_S = 10.0
 _SOCKETS_AND_LOCKS = (".sock", "lock")
 
@@ -126,12 +127,24 @@ async def _workers_of(strike: Strike, job_id: str) -> list[Process]:
         if job["job_id"] == job_id
         for worker in job["workers"]
     }
-    return [
-        process
-        for node in strike.cluster.nodes.values()
-        for process in node.processes(Role.WORKER)
-        if process.pid in pids
-    ]
+    return [one for one in strike.cluster.processes(Role.WORKER) if one.pid in pids]
+
+
+async def damage_blobs(strike: Strike) -> Inflicted:
+    """All code and files of scripts that one node keeps are changed for good, and the scripts have to start again."""
+    node = await who_may_forget(strike)
+    scripts = await strike.processes(Role.SCRIPT, 1)
+    strike.strikes_now()
+    flipped = 0
+    for path in (node.data_dir / BLOBS).rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # it was collected meanwhile
+            if is_name(path.name) and (content := path.read_bytes()):
+                with path.open("r+b") as file:
+                    flipped += file.write(bytes([content[0] ^ 1]))
+    if not flipped:
+        raise Unfit(f"node {node.name} keeps no blob now")
+    killed = [script.pid for script in scripts if script.kill()]
+    return Inflicted(nodes=(node.name,), detail={"flipped": flipped, "killed": killed})
 
 
 async def lose_directory(strike: Strike) -> Inflicted:
@@ -214,6 +227,7 @@ INFLICT: dict[str, Inflict] = {
     "shard-deleted": damage_shard,
     "shard-truncated": damage_shard,
     "shard-flipped": damage_shard,
+    "blobs-flipped": damage_blobs,
     "directory-lost": lose_directory,
     "directory-stale": stale_directory,
 }

@@ -10,6 +10,9 @@ from pathlib import Path
 
 from chaos.cluster import Cluster
 from chaos.faults.strike import Unfit
+from chaos.processes import Process, Role
+from chaos.scripts.saves import HALF_WRITTEN_S
+from chaos.scripts.witness import SAVING
 from distroml.errors import DistroMLError
 
 POLL_S = 0.01
@@ -38,6 +41,17 @@ async def checkpoint_appears(cluster: Cluster) -> Path:
             return Path(*max(fresh).parts[-4:])  # job, run, "checkpoints", step
         await asyncio.sleep(POLL_S)
     raise Unfit(f"no checkpoint was begun within {WAIT_S:g} s")
+
+
+async def save(cluster: Cluster) -> Process:
+    """Until a script has written half of a save; that script. Raises Unfit where none does."""
+    deadline_s = time.monotonic() + WAIT_S
+    while time.monotonic() < deadline_s:
+        for script in cluster.processes(Role.SCRIPT):
+            if script.name == SAVING:
+                return script
+        await asyncio.sleep(HALF_WRITTEN_S / 4)
+    raise Unfit(f"no script was seen to save within {WAIT_S:g} s")
 
 
 async def election(cluster: Cluster, names: Sequence[str], leader: str) -> None:

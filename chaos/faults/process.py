@@ -16,19 +16,13 @@ from chaos.processes import Process, Role
 async def signal_workers(strike: Strike) -> Inflicted:
     """SIGKILL or SIGTERM of as many workers as were drawn."""
     number = signal.SIGTERM if strike.planned.kind == "worker-term" else signal.SIGKILL
-    victims = await strike.workers(strike.choice("count"))
-    strike.strikes_now()
-    hit = [victim for victim in victims if victim.signal(number)]
-    if not hit:
-        raise Unfit("the workers ended before they could be hit")
-    return Inflicted(
-        nodes=nodes_of(hit), detail={"signal": number.name, "pids": [p.pid for p in hit]}
-    )
+    victims = await strike.processes(Role.WORKER, strike.choice("count"))
+    return kill(strike, victims, number)
 
 
 async def stop_workers(strike: Strike) -> Inflicted:
     """SIGSTOP of workers."""
-    return _stop(strike, await strike.workers(strike.choice("count")))
+    return stop(strike, await strike.processes(Role.WORKER, strike.choice("count")))
 
 
 async def kill_forkserver(strike: Strike) -> Inflicted:
@@ -43,7 +37,7 @@ async def kill_forkserver(strike: Strike) -> Inflicted:
 async def stop_agent(strike: Strike) -> Inflicted:
     """SIGSTOP of an agent."""
     agent = (await strike.node()).agent()
-    return _stop(strike, [agent] if agent else [])
+    return stop(strike, [agent] if agent else [])
 
 
 async def kill_agent(strike: Strike) -> Inflicted:
@@ -55,23 +49,23 @@ async def kill_agent(strike: Strike) -> Inflicted:
 
 async def node_off(strike: Strike) -> Inflicted:
     """Power failure of one node."""
-    return _off(strike, [await strike.node()])
+    return off(strike, [await strike.node()])
 
 
 async def majority_off(strike: Strike) -> Inflicted:
     """Power failure of a majority at once."""
     nodes = list(strike.cluster.nodes.values())
-    return _off(strike, strike.some_of(nodes, strike.cluster.majority, "node"))
+    return off(strike, strike.some_of(nodes, strike.cluster.majority, "node"))
 
 
 async def all_off(strike: Strike) -> Inflicted:
     """Power failure of all nodes at once."""
-    return _off(strike, list(strike.cluster.nodes.values()))
+    return off(strike, list(strike.cluster.nodes.values()))
 
 
 async def kill_in_recovery(strike: Strike) -> Inflicted:
     """One worker dies, and something else once its job is seen to recover."""
-    (first,) = await strike.workers(1)
+    (first,) = await strike.processes(Role.WORKER, 1)
     first.kill()
     await moments.recovery(strike.cluster)
     return await _then(strike, "recovery", {"first": told([first])})
@@ -130,12 +124,9 @@ async def _then(strike: Strike, during: str, detail: dict[str, object]) -> Infli
     whom = strike.choice("then")
     strike.strikes_now()
     if whom == "worker":
-        victims = [victim for victim in await strike.workers(1) if victim.kill()]
-        if not victims:
-            raise Unfit("the worker ended before it could be hit")
-        then = Inflicted(nodes=nodes_of(victims), detail={"pids": [p.pid for p in victims]})
+        then = kill(strike, await strike.processes(Role.WORKER, 1))
     elif whom == "node":
-        then = _off(strike, [await strike.node("any")])
+        then = off(strike, [await strike.node("any")])
     else:
         node = await strike.node("leader" if whom == "leader" else "any")
         then = _down(strike, [node], signal.SIGKILL)
@@ -147,7 +138,21 @@ async def _then(strike: Strike, during: str, detail: dict[str, object]) -> Infli
     )
 
 
-def _stop(strike: Strike, victims: Sequence[Process]) -> Inflicted:
+def kill(
+    strike: Strike, victims: Sequence[Process], number: signal.Signals = signal.SIGKILL
+) -> Inflicted:
+    """Send a signal that ends these processes. Raises Unfit where all are gone already."""
+    strike.strikes_now()
+    hit = [victim for victim in victims if victim.signal(number)]
+    if not hit:
+        raise Unfit("the processes ended before they could be hit")
+    return Inflicted(
+        nodes=nodes_of(hit), detail={"signal": number.name, "pids": [p.pid for p in hit]}
+    )
+
+
+def stop(strike: Strike, victims: Sequence[Process]) -> Inflicted:
+    """SIGSTOP, until the fault is taken back. Raises Unfit where all are gone already."""
     strike.strikes_now()
     hit = [victim for victim in victims if victim.signal(signal.SIGSTOP)]
     if not hit:
@@ -176,7 +181,7 @@ def _down(strike: Strike, nodes: Sequence[ChaosNode], number: signal.Signals) ->
     )
 
 
-def _off(strike: Strike, nodes: Sequence[ChaosNode]) -> Inflicted:
+def off(strike: Strike, nodes: Sequence[ChaosNode]) -> Inflicted:
     """Kill everything of these nodes as nearly at once as can be, and keep them down."""
     strike.strikes_now()
     for node in nodes:

@@ -104,14 +104,14 @@ class Strike:
             await asyncio.sleep(POLL_S)
         return None
 
-    async def workers(self, count: int) -> list[Process]:
-        """Worker processes anywhere, waited for a moment. Raises Unfit where there are none."""
+    async def processes(self, role: Role, count: int) -> list[Process]:
+        """Some processes in a role, on any nodes, waited for a moment. Raises Unfit where there are none."""
 
         async def look() -> list[Process]:
-            return [p for n in self.cluster.nodes.values() for p in n.processes(Role.WORKER)]
+            return self.cluster.processes(role)
 
         found = await self.soon(look)
-        return self.some_of(sorted(found, key=lambda p: (p.node, p.pid)), count, "worker")
+        return self.some_of(sorted(found, key=lambda p: (p.node, p.pid)), count, role)
 
     async def soon(self, look: Callable[[], Awaitable[list[T]]]) -> list[T]:
         """What is found, waited for a moment; empty where nothing is."""

@@ -23,6 +23,7 @@ from chaos.records import (
     Operation,
     Outcome,
     Record,
+    ScriptRan,
     Settled,
     StateDigest,
     Streamed,
@@ -113,6 +114,29 @@ def ended(job_id: str, *, undisturbed: bool = False, **changes: object) -> JobEn
         log_index=21,
     )
     return replace(whole, **changes)
+
+
+def ran(generation: int, rank: int = 0, **changes: object) -> ScriptRan:
+    """Each generation runs for most of a second, begins ten steps further on, and has a folder for each rank."""
+    whole = ScriptRan(
+        at_s=float(generation),
+        until_s=generation + 0.9,
+        job_id=JOB,
+        generation=generation,
+        rank=rank,
+        pid=100 * generation + rank,
+        folder=f"/node-{rank}",
+        code="c",
+        submitted="c",
+        save_step=10 * (generation - 1),
+        save_sha256="s",
+    )
+    return replace(whole, **changes)
+
+
+def listed(at_s: float, save_step: int) -> Operation:
+    result = {"save_step": save_step}
+    return replace(read(at_s, at_s, index=0), kind="read_files", log_index=None, result=result)
 
 
 def submit(

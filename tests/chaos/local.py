@@ -22,6 +22,7 @@ class LocalTarget:
 
     def __init__(self, cluster: LocalCluster, folder: Path) -> None:
         self.cluster = cluster
+        self.folder = folder
         self.nodes: dict[str, Node] = dict(cluster.nodes)
         self.history = HistoryWriter(folder)
         self._began = time.monotonic()

@@ -6,6 +6,7 @@ import functools
 import operator
 from collections.abc import Callable
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -61,6 +62,15 @@ def _set(kind: type, number: int = 0, **values: object) -> Breakage:
 
 def _add(*records: Record) -> Breakage:
     return lambda history: [*history, *records]
+
+
+def _as_script(**values: object) -> Breakage:
+    def rename(history: History) -> History:
+        text = msgspec.json.encode(history).replace(b'"digits"', b'"plain"')
+        named = msgspec.json.decode(text, type=History)
+        return [*_set(JobEnded, 1, **values)(named), h.ran(1), h.ran(1, job_id=h.REFERENCE)]
+
+    return rename
 
 
 def _insert(before: type, *records: Record) -> Breakage:
@@ -248,6 +258,26 @@ BREAKAGES: dict[str, tuple[str, Breakage]] = {
     "replicas that differ": ("replicas", _set(StateDigest, 1, sha256="y")),
     "a replica that stays behind": ("replicas", _set(StateDigest, 1, log_index=20)),
     "a replica that says nothing": ("replicas", _lose(StateDigest, 1)),
+    "a script beside its successor": ("one_generation", _add(h.ran(1, until_s=2.1), h.ran(2))),
+    "a script that starts after its successor has ended": (
+        "one_generation",
+        _add(h.ran(2), h.ran(1, at_s=3.0, until_s=3.0)),
+    ),
+    "a half-written save": ("saves", _add(h.ran(2, damage="it is empty"))),
+    "ranks with saves of different steps": ("saves", _add(h.ran(2), h.ran(2, 1, save_step=20))),
+    "ranks with different saves of one step": (
+        "saves",
+        _add(h.ran(2), h.ran(2, 1, save_sha256="t")),
+    ),
+    "a save that two nodes had is lost": (
+        "saves",
+        _add(h.ran(2), h.ran(2, 1), h.ran(3, save_step=0)),
+    ),
+    "a save that was listed is lost": ("saves", _add(h.ran(1), h.listed(1.5, 20), h.ran(2))),
+    "other code than was submitted": ("pinned_code", _add(h.ran(1, code="d"))),
+    "a script with another result": ("same_result", _as_script(model_sha256="n")),
+    "a script with another loss": ("same_result", _as_script(losses={1: "0x0p+0"})),
+    "a script that wrote nothing down": ("counts", _set(JobEnded, 1, spec_name="plain")),
     "a process left over": ("leftovers", _add(Leftover(at_s=7.0, kind="process", what="pid 12"))),
     "an agent that is too large": ("memory", _set(MemorySeen, rss_bytes=2**30)),
     "too many open files": ("memory", _set(MemorySeen, files=5000)),
@@ -273,6 +303,18 @@ def test_every_checker_is_shown_to_catch_something() -> None:
 
 
 HARMLESS: dict[str, Breakage] = {
+    "generations one after the other": _add(
+        h.ran(1), h.ran(1, 1), h.listed(1.5, 10), h.ran(2), h.ran(2, 1), h.listed(2.5, 20)
+    ),
+    "an old generation on a node that is cut off": _add(h.ran(1, 1, until_s=9.0), h.ran(2)),
+    "an old generation that starts late there": _add(
+        h.ran(2), h.listed(2.5, 20), h.ran(1, 1, at_s=3.0, until_s=3.0)
+    ),
+    "a save that went with the only node that had it": _add(h.ran(2), h.ran(3, 1, save_step=0)),
+    "a script that does not save by itself": _add(
+        h.ran(1, save_step=None), h.ran(2, save_step=None)
+    ),
+    "a script of which some losses are missing": _as_script(losses={1: h.LOSSES[1]}),
     "a store that was down for a while": _add(_OUTAGE, FaultEnded(at_s=3.0, fault=1)),
     "a request of unknown outcome that had an effect": _add(_UNKNOWN, h.ended("job-2")),
     "a request of unknown outcome that had none": _add(_UNKNOWN),

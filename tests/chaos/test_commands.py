@@ -49,6 +49,10 @@ def test_all_mutants_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (["run", "--faults", "earthquake"], "earthquake: neither a family"),
         (["run", "--faults", "partition", "--no-namespaces"], "partition cannot be inflicted here"),
+        (
+            ["run", "--faults", "script-kill", "--scripts", "none", "--no-namespaces"],
+            "script jobs were switched off",
+        ),
         (["replay", "/nowhere"], "No such file"),
         (["judge", "/nowhere"], "No such file"),
         (["mutants", "teenage"], "there is no mutant teenage"),
@@ -64,7 +68,13 @@ def test_what_cannot_be_run_is_told(
 
 @pytest.mark.parametrize(
     "arguments",
-    [["run", "--duration", "1"], ["run", "--nodes", "4"], ["soak", "--hours", "nan"], []],
+    [
+        ["run", "--duration", "1"],
+        ["run", "--nodes", "4"],
+        ["run", "--scripts", "plain,other"],
+        ["soak", "--hours", "nan"],
+        [],
+    ],
 )
 def test_a_wrong_command_line_is_refused(arguments: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
