@@ -48,6 +48,9 @@ class FakeSpawner:
     async def adopted(self) -> None: ...
     async def stop(self) -> None: ...
 
+    def ready_for(self, spec: object) -> bool:
+        return self.ready
+
     def spawn(self, plan: WorkerPlan) -> None:
         if self.refuses is not None:
             raise self.refuses
