@@ -22,7 +22,7 @@ class OpenCheckpoint(Struct, frozen=True, kw_only=True):
 
     step: int
     shards: tuple[ShardFact, ...]
-    """By rank; of all ranks once it is whole."""
+    """In rank order; covers all ranks once the checkpoint is complete."""
     whole: bool
 
 
@@ -43,9 +43,11 @@ def progress(turn: Turn, run: Running) -> Progress:
     number, checkpoints = run.generation.number, run.job.checkpoints
     saved = _saved(turn, run)
     floor = max((c.step for c in checkpoints if c.generation == number), default=-1)
-    # An earlier generation may have committed what was whole when it failed, while this one went on from further back.
+    # An earlier generation's checkpoint may have been committed after it failed, while this one
+    # resumed from an earlier step.
     floor = max(floor, run.job.passed_by(number) - 1)
-    # Below the floor lies a corrupt one of this very generation too: the same shards are not committed again.
+    # This generation's own corrupt checkpoints count too, so the same shards are not committed
+    # again.
     settled = {c.step for c in checkpoints if c.status is CheckpointStatus.COMMITTED}
     shards = {
         step: held
@@ -73,7 +75,7 @@ def progress(turn: Turn, run: Running) -> Progress:
 
 
 def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decision]:
-    """Show, commit or give up what is under way. Commits go in the order of steps."""
+    """Announce, commit or abandon the checkpoints in progress. Commits are in step order."""
     job, number = run.job, run.generation.number
     decisions = [
         Decision(
@@ -96,7 +98,8 @@ def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decisio
 def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None:
     """What to do with checkpoints that were open when a planned change to generation ``number`` was made.
 
-    Empty where there are none; None while they may still be committed, for which the outgoing generation is kept.
+    Empty if there are none. None while they may still be committed; the outgoing generation is kept
+    until then.
     """
     seen_s = sighting_of(work.job, turn.facts).shards_since_s
     decisions = []
@@ -115,7 +118,7 @@ def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None
 
 
 def write_decisions(turn: Turn, run: Running, whole: tuple[OpenCheckpoint, ...]) -> list[Decision]:
-    """The effects that commit ``whole``, but for those that are being written already."""
+    """The effects that commit ``whole``, except those that are being written already."""
     facts = [run.ranks.get(member.rank) for member in run.generation.members]
     ended = all(fact is not None and fact.outcome is not None for fact in facts)
     return [
@@ -138,7 +141,8 @@ def write_decisions(turn: Turn, run: Running, whole: tuple[OpenCheckpoint, ...])
 
 
 def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
-    """Dead steps to abandon now: those seen to be dead in this very look, once; later only what the job shows."""
+    """Dead steps to abandon now: those first seen dead in this turn, and the last one if the job
+    would otherwise stay CHECKPOINTING."""
     seen = sighting_of(run.job, turn.facts).abandoned_since_s
     steps = {step for step in at.dead if seen.get(step) == turn.facts.looked_s}
     if at.dead and not at.open and run.job.status is JobStatus.CHECKPOINTING:
@@ -152,7 +156,7 @@ def _saved(turn: Turn, run: Running) -> dict[int, WorkerFact | Former]:
     if number == run.job.generation_number:
         return dict(
             run.ranks
-        )  # nobody has left the newest one; all workers of the cluster need not be looked at
+        )  # no rank has left the newest generation, so skip scanning all workers
     left = {
         fact.former.rank: fact.former
         for _, fact in workers_of(run.job, turn.facts)
@@ -180,7 +184,7 @@ def _dead(
     shards: Mapping[int, Mapping[int, ShardFact]],
     world_size: int,
 ) -> Iterator[tuple[int, str]]:
-    """Steps that cannot be completed any more; of several reasons for one step the last counts."""
+    """Steps that can no longer be completed. If a step has several reasons, the last one wins."""
     newest_whole = max((s for s, held in shards.items() if len(held) == world_size), default=-1)
     first_seen = sighting_of(run.job, turn.facts).shards_since_s
     for step, held in shards.items():

@@ -1,15 +1,16 @@
 """Deletes the files of checkpoints that are not needed any more, as decided by ``garbage``.
 
-Each node looks after its own ``local`` store, the leader after the others. Level-triggered: a run is looked at when
-its job has changed since the last look, so what a crash interrupts is done by the next look, on this node or another.
-Stores are looked after side by side, each by a task of its own: one that hangs or is gone keeps no other waiting.
+Each node cleans its own ``local`` store, and the leader cleans the others. Level-triggered: a run
+is scanned if its job has changed since the last scan, so the next scan, on any node, finishes what
+a crash interrupted. Each store has its own task, so one that hangs or is gone blocks no other.
 
-The order of a look is what makes it safe: list the store, then make sure that this node's state is no older than the
-listing (``confirm``), then decide, and look at the state again before each deletion, confirmed anew where deletions
-take long: a leader that is cut off from the others, but not from the store, must not go on with an old state. A
-directory that was listed and is garbage in a newer state can only be needed again if the newest checkpoint turns out to
-be corrupt and the run comes back to this step; then its files are written, and checked at the commit, after the
-deletion: the committer waits for the end of one that takes so long (``is_deleting``).
+The order within a scan makes it safe: list the store, confirm that this node's state is no older
+than the listing (``confirm``), decide, and recheck the state before each deletion. If deletions
+take long, the state is confirmed again: a leader that is partitioned from its peers but not from
+the store must not act on stale state. A listed directory that is garbage in a newer state is needed
+again only if the newest checkpoint proves corrupt and the run returns to this step. Its files are
+then written, and checked at commit, after the deletion: the committer waits for a slow deletion to
+finish (``is_deleting``).
 """
 
 from __future__ import annotations
@@ -64,14 +65,16 @@ _T = TypeVar("_T")
 
 
 class _Look(Struct, frozen=True):
-    """When a run was looked at last."""
+    """The last scan of a run."""
 
     change_index: int | None
-    """Of its job then; None: the store failed, and whether the job changes since makes no difference."""
+    """The job's change index at that time; None if the store failed, in which case changes do not
+    matter."""
     again_s: float | None
     """When to look again though nothing changed (monotonic); None: there is no need."""
     sweep_s: float | None = None
-    """When what was unfinished at the end of the run is old enough to go (monotonic); None: that was seen to."""
+    """When the run's unfinished files are old enough to delete (monotonic); None if that is
+    done."""
     at_s: float = 0.0
     """When this look took place (monotonic)."""
 
@@ -81,7 +84,7 @@ class _Trouble(Struct, frozen=True):
 
     failures: int
     until_s: float
-    """How long it is left alone (monotonic)."""
+    """End of the backoff (monotonic)."""
 
 
 class Collector:
@@ -89,8 +92,9 @@ class Collector:
 
     Args:
         state: what the log says now.
-        leads: whether this node leads; only then it looks after stores that all nodes share.
-        confirm: returns once ``state`` has all that was acknowledged before the call; raises where nobody can say.
+        leads: whether this node leads; only then does it clean stores that all nodes share.
+        confirm: returns once ``state`` has all that was acknowledged before the call; raises if
+            that cannot be confirmed.
         grace_s: see ``garbage``.
     """
 
@@ -115,21 +119,21 @@ class Collector:
         self._troubles: dict[str, _Trouble] = {}
         """By store."""
         self._deleting: set[str] = set()
-        """Directories; those of calls that hang too."""
+        """Directories being deleted, including those of hung calls."""
         self._seen_since_s: dict[str, dict[str, float]] = {}
-        """First sight of each directory that is not needed, by job."""
+        """When each unneeded directory was first seen, by job."""
         self._landed: set[str] = set()
-        """Jobs of which files came from other nodes since they were looked at."""
+        """Jobs that received files from other nodes since their last scan."""
         self.task: asyncio.Task[None] | None = None
         self.counts = {"deleted": 0, "failed": 0}
-        """Directories."""
+        """Numbers of directories."""
 
     def start(self) -> None:
         """Begin the rounds."""
         self.task = asyncio.create_task(self._run(), name="collector")
 
     async def stop(self) -> None:
-        """End them; what is left is found again."""
+        """Stop the rounds; remaining garbage is found again later."""
         tasks = [task for task in (self.task, *self._at_work.values()) if task is not None]
         for task in tasks:
             task.cancel()
@@ -137,16 +141,17 @@ class Collector:
         self._threads.close()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
-        """Replica listener: files of what was retired go soon."""
+        """Replica listener: start a round soon after a checkpoint is retired."""
         if any(event.type == "checkpoint_retired" for event in events):
             self._kicked.set()
 
     def landed(self, path: str) -> None:
-        """A file came from another node, perhaps after its directory was deleted here; for any thread."""
+        """A file came from another node, perhaps after its directory was deleted here;
+        thread-safe."""
         self._landed.add(path.partition("/")[0])
 
     def is_deleting(self, directory: str) -> bool:
-        """Whether this node has begun to delete it and has not ended, in whichever store."""
+        """Whether this node is deleting the directory, in any store."""
         return directory in self._deleting
 
     async def _run(self) -> None:
@@ -165,7 +170,7 @@ class Collector:
         await asyncio.gather(*self._begin())
 
     def _begin(self) -> list[asyncio.Task[None]]:
-        """Look after each store that has runs which are due, unless that is under way; the tasks that began."""
+        """Start a task for each idle store that has runs due, and return the new tasks."""
         state = self._state()
         self._forget_others(state)
         due: dict[str, list[Job]] = {}
@@ -233,7 +238,7 @@ class Collector:
         if trouble is not None and self._monotonic() < trouble.until_s:
             return False
         if self._threads.busy(name):
-            return False  # nobody waits any more for a call that hangs there
+            return False  # an abandoned call is still hanging in this store
         look = self._looks.get(job.job_id)
         if job.job_id in self._landed and (look is None or look.change_index is not None):
             return True
@@ -246,16 +251,15 @@ class Collector:
         return float("-inf") if look is None else look.at_s
 
     def _note_landed(self, job_id: str) -> None:
-        """Take note that files have arrived: those from before this look need a look that succeeds, those from now on
-        another one.
-        """
+        """Account for newly arrived files: earlier ones need a successful scan, later ones a
+        further scan."""
         if job_id in self._landed:
             self._landed.discard(job_id)
             if (look := self._looks.get(job_id)) is not None:
                 self._looks[job_id] = replace(look, again_s=self._monotonic())
 
     async def _list(self, job: Job) -> dict[str, int] | None:
-        """The run's directories; None where the store cannot tell."""
+        """The run's directories; None if the store fails."""
         self._note_landed(job.job_id)
         try:
             store = self._stores.of(job.spec.checkpointing.store)
@@ -266,7 +270,8 @@ class Collector:
             return None
 
     async def _clean(self, job: Job, found: dict[str, int], most: int) -> int | None:
-        """Delete what is garbage of ``found``, at most so many directories; how many were, None if the store failed."""
+        """Delete the garbage in ``found``, up to the limit. Returns the number deleted, or None if
+        the store failed."""
         job_id, now_s = job.job_id, self._monotonic()
         held = needed(job, begun_with(self._state()))
         seen = self._seen_since_s.get(job_id, {})
@@ -284,7 +289,7 @@ class Collector:
                     deleted += 1
                     self.counts["deleted"] += 1
             parent = checkpoints_directory(job_id, job.run_id)
-            # once a run has ended, nobody writes for it any more in a store that its workers wrote to
+            # Once a run has ended, nothing more is written to the store that its workers used.
             over = job.terminal and not job.imported and job.spec.checkpointing.store != LOCAL
             age = {"min_age_s": 0.0} if over else {}
             await self._call(job, partial(store.remove_orphans, parent, time.time(), **age))
@@ -306,10 +311,10 @@ class Collector:
         return deleted
 
     async def _make_sure(self, job: Job) -> None:
-        """Return if this node may delete files of the job by its state as it is then.
+        """Confirm that this node's state is current enough to delete the job's files.
 
         Raises:
-            Unavailable: nobody can say, or another node leads.
+            Unavailable: the state cannot be confirmed, or another node leads.
         """
         if self._monotonic() - self._confirmed_s >= CONFIRMED_S:
             await self._confirm_now()
@@ -322,7 +327,8 @@ class Collector:
         self._confirmed_s = max(self._confirmed_s, asked_s)
 
     def _sweep_s(self, job: Job, now_s: float, *, swept: bool) -> float | None:
-        """When what a run had unfinished at its end may be removed; None: it runs, or that was done.
+        """When an ended run's unfinished files may be removed; None if it still runs or they are
+        gone.
 
         Args:
             swept: whether this look removed all of it, whatever its age.
@@ -345,7 +351,7 @@ class Collector:
         self._looks[job.job_id] = _Look(None, now_s + RETRY_S, at_s=now_s)
 
     def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:
-        """Whether a directory that was garbage at the last look is so now."""
+        """Whether a directory that was garbage at the last scan still is."""
         state = self._state()
         job = state.jobs.get(job_id)
         if job is None:
@@ -355,7 +361,8 @@ class Collector:
         return bool(garbage(job, {directory: step}, held, seen, now_s, grace_s=self._grace_s))
 
     def _delete(self, store: CheckpointStore, directory: str) -> None:
-        """In a thread, which knows when it is over though nobody waits any more."""
+        """Delete a directory. Runs in a thread, which records the end even if the caller has timed
+        out."""
         self._deleting.add(directory)
         try:
             store.delete(directory)
@@ -364,6 +371,6 @@ class Collector:
 
     async def _call(self, job: Job, work: Callable[[], _T]) -> _T:
         name = job.spec.checkpointing.store
-        if self._threads.busy(name):  # what is decided now must not be done later
+        if self._threads.busy(name):  # do not queue: the decision would be stale by then
             raise StoreError(f"The checkpoint store {name} has not answered the previous call yet.")
         return await self._threads.run(name, work, CALL_LIMIT_S)

@@ -1,8 +1,8 @@
 """The leader's writes to checkpoint stores: the manifest before each commit, ``LATEST`` after it.
 
-``loop`` says when a checkpoint is whole; this carries it out, in threads per store, so that one that
-hangs holds up nothing else. What a leader leaves unfinished its successor does again: the same shards give the
-same manifest, and only the log entry is the commit.
+``loop`` says when a checkpoint is whole; this carries it out, in threads per store, so that one
+that hangs holds up nothing else. A new leader redoes unfinished work: the same shards give the same
+manifest, and only the log entry is the commit.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ RETRY_PAUSE_S = 0.5
 """Pause after the first failed attempt. It doubles with each one that follows."""
 RETRY_LIMIT_S = 5.0
 PATIENCE_S = 60.0
-"""For how long a store may fail until a checkpoint is given up; the next one has its own chance."""
+"""How long a store may keep failing before a checkpoint is abandoned; the next one starts
+afresh."""
 LAST_PATIENCE_S = 150.0
-"""The same for the state that a generation ends with; shorter than ``final_commit_wait_s``, so that a run that has to
-do without can say why."""
+"""The same for a generation's final checkpoint. Shorter than ``final_commit_wait_s``, so that a run
+that ends without one can say why."""
 MAX_WRITE_FAILURES = 256
 STORE_THREADS = 4
 """Per store."""
@@ -49,20 +50,21 @@ class _Trouble(Struct, frozen=True):
     """Attempts at one checkpoint that failed."""
 
     since_s: float
-    """When the first one did (monotonic)."""
+    """Time of the first failure (monotonic)."""
     attempts: int
 
 
 class Committer:
     """Writes manifests and proposes the commits.
 
-    A store that fails may be back in a moment, and what it holds may be the end of a run: the same is tried again, with
-    growing pauses, for as long as the leader decides it again and patience lasts.
+    A failing store may be back in a moment, and may hold a run's final state. So writes are retried
+    with backoff, for as long as the leader keeps requesting them and the time limit allows.
 
     Args:
         state: what the log says now.
-        is_deleting: whether a directory is being deleted by this node, which judged it when another checkpoint was good.
-        done: called after each attempt, and the pause behind one that failed: there is something to decide.
+        is_deleting: whether a directory is being deleted by this node, which decided so while a
+            newer checkpoint was still good.
+        done: called after each attempt, and after the pause if it failed, to trigger a turn.
     """
 
     def __init__(
@@ -150,7 +152,7 @@ class Committer:
     async def _write(self, effect: WriteManifest) -> Outcome:
         """One attempt: the manifest, then the proposal."""
         directory = checkpoint_directory(effect.job_id, effect.run_id, effect.step)
-        if self._is_deleting(directory):  # a shard that was found there may be about to go
+        if self._is_deleting(directory):  # a shard that was found there may be about to be deleted
             raise StoreError(f"Old files in {directory} are still being deleted.")
         checkpoint = await self._threads.run(
             effect.store,
@@ -174,7 +176,7 @@ class Committer:
         return await self._propose(command, PROPOSE_TIMEOUT_S)
 
     async def _try_again(self, key: CheckpointKey, error: Exception, patience_s: float) -> None:
-        """Pause, so that the next turn decides the same again; give up where that has gone on for too long."""
+        """Back off and let the next turn retry; give up if it has been failing for too long."""
         now_s = self._monotonic()
         before = self._troubles.pop(key, _Trouble(now_s, 0))
         if now_s - before.since_s >= patience_s:
@@ -215,12 +217,12 @@ class Committer:
 
 
 def pause_s(failures: int) -> float:
-    """Before the next attempt, after so many that failed."""
+    """The backoff after this many failed attempts."""
     return min(RETRY_LIMIT_S, RETRY_PAUSE_S * 2.0 ** min(failures - 1, 16))
 
 
 def _remember(known: dict[CheckpointKey, _T], key: CheckpointKey, value: _T) -> None:
-    """The oldest make room."""
+    """Store an entry, evicting the oldest beyond the limit."""
     while len(known) >= MAX_WRITE_FAILURES:
         del known[next(iter(known))]
     known[key] = value

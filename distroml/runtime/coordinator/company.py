@@ -1,7 +1,7 @@
-"""Keeps apart what cannot connect: the ranks of a generation are on nodes that all reach each other.
+"""Ensures that the ranks of a generation are on nodes that can all reach each other.
 
-Pure. Nodes find out before they get ranks whom they reach (``runtime.agent.reach``), and report with whom it fails. A node that
-nobody reaches still has jobs of its own, which fit there alone.
+Pure. Before they get ranks, nodes probe each other (``runtime.agent.reach``) and report failures.
+An unreachable node can still run jobs that fit on it alone.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def companies(hosts: Collection[Host]) -> list[frozenset[str]]:
-    """The nodes in groups of which all members reach each other, the first one as large as can be had easily."""
+    """Partition the nodes into mutually reachable groups, greedily making the first one large."""
     left = {host.node: host for host in hosts}
     if not any(host.apart for host in hosts):
         return [frozenset(left)]
@@ -38,7 +38,7 @@ def companies(hosts: Collection[Host]) -> list[frozenset[str]]:
 
 
 def in_company(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[str, Host]:
-    """The hosts at which others may join ranks that are on ``nodes``."""
+    """The hosts on which new ranks can join ranks that are on ``nodes``."""
     if not any(host.apart for host in hosts.values()):
         return hosts
     there = frozenset(nodes)
@@ -55,7 +55,7 @@ def largest(hosts: Iterable[Host], groups: Iterable[Set[str]]) -> int:
 
 
 def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]]) -> str:
-    """Why a job does not start although ``wanted`` slots are free; empty where they are not."""
+    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
     free = {host.node: max(0, host.free) for host in hosts if not host.closed}
     if len(groups) < 2 or sum(free.values()) < wanted:
         return ""
@@ -67,7 +67,7 @@ def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]])
 
 
 def _strangers(hosts: Mapping[str, Host]) -> dict[str, set[str]]:
-    """By node: those with whom it cannot connect, whichever of the two has found that out."""
+    """For each node, the nodes that it cannot connect with, whichever side reported it."""
     found: dict[str, set[str]] = {name: set() for name in hosts}
     for name, host in hosts.items():
         for other in hosts if ALL_NODES in host.apart else host.apart:

@@ -43,7 +43,7 @@ def finish(
     result: Result | None = None,
     because: Blame | None = None,
 ) -> Decision:
-    """End the run; ``because`` of a failure, it leaves an incident."""
+    """End the run. If ``because`` names a failure, an incident is recorded."""
     reason = clip(reason, MAX_REASON_BYTES)
     command = FinishRun(
         job_id=run.job.job_id,
@@ -99,19 +99,19 @@ def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: 
     where = place_text(outcome.step, run.job)
     if not run.job.stop_requested:
         reason = f"the time limit of {run.job.spec.time_limit_s} s was reached at {where}; {left}"
-        # A run that trained nothing has not succeeded; of a script, steps may not be seen.
+        # A run that trained nothing has not succeeded; but a script's steps may be invisible to us.
         status = JobStatus.COMPLETED if outcome.step or run.job.spec.script else JobStatus.FAILED
         return finish(run, status, reason, result)
     return finish(run, JobStatus.CANCELLED, f"stopped on request at {where}; {left}", result)
 
 
 def place_text(step: int, job: Job) -> str:
-    """A place in the run, such as ``step 12 of 100``; without the total where nobody knows it."""
+    """A place in the run, such as ``step 12 of 100``; without the total if it is unknown."""
     return f"step {step} of {job.total_steps}" if job.total_steps else f"step {step}"
 
 
 def kept_text(job: Job) -> str:
-    """What a run that ends leaves to go on from."""
+    """Describe what an ending run can be resumed from."""
     if job.spec.script is not None:
         return SCRIPT_KEEPS
     newest = job.newest_checkpoint()
@@ -128,7 +128,7 @@ def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> 
 def final_checkpoint_problem(
     turn: Turn, run: Running, outcome: WorkerOutcome, at: Progress
 ) -> str | None:
-    """Empty if all is well, else why there is no final checkpoint; None while that is open."""
+    """Empty if all is well, else why there is no final checkpoint; None while undecided."""
     step = outcome.checkpoint_step
     if step is None:
         return next(reversed(at.dead.values()), "the workers wrote none")

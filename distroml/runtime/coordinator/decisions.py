@@ -40,12 +40,13 @@ class WriteManifest(Struct, frozen=True, kw_only=True):
 
 
 class Decision(Struct, frozen=True, kw_only=True):
-    """One thing to do and, for people, why."""
+    """An action and its human-readable reason."""
 
     action: AnyCommand | WriteManifest
     reason: str
     together: bool = False
-    """Proposed right behind the decision before it on the same job, without waiting for what becomes of that."""
+    """Proposed right after the previous decision on the same job, without waiting for its
+    outcome."""
 
 
 class Turn(Struct, frozen=True, kw_only=True):
@@ -59,7 +60,7 @@ class Turn(Struct, frozen=True, kw_only=True):
     survey: Survey
     schedule: Schedule
     changes: dict[str, Placement] = {}
-    """Where ranks and spares of running jobs are to be, for those that are to change."""
+    """Target placement of ranks and spares for the running jobs that should change."""
 
 
 class Running(Struct, frozen=True, kw_only=True):
@@ -81,7 +82,8 @@ class Running(Struct, frozen=True, kw_only=True):
 
 
 def at_work(job: Job, facts: Facts) -> Running:
-    """The job with the facts of the generation that trains until a planned change is made, or else of the newest.
+    """The job with the facts of the generation that is training: the outgoing one during a planned
+    change, otherwise the newest.
 
     Raises:
         ValueError: the job has no generation.

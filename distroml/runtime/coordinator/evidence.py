@@ -32,7 +32,7 @@ MAX_LINE_BYTES = 400
 MAX_CULPRITS = 128
 """Most processes that are blamed at once. If more fail together they are dead anyway, and nobody has to kill them."""
 STILL_S = 2.0
-"""Ranks that advanced within this time train."""
+"""Ranks that advanced within this time count as training."""
 MAX_REASON_BYTES = 500
 """Together well under ``commands.MAX_ENTRY_BYTES``."""
 
@@ -54,12 +54,12 @@ class Evidence(Struct, frozen=True, kw_only=True):
     at: float
     """Unix seconds, as the leader's clock shows them; orders the evidence."""
     felt_at: float | None = None
-    """When the other ranks came to a stop, where they trained on without noticing anything for long."""
+    """When the other ranks stalled, if they kept training for long after the failure."""
     echo: bool = False
     of_node: bool = False
-    """True where the node is to blame: all its ranks go with it."""
+    """True if the node is to blame: all its ranks go with it."""
     joins: bool = False
-    """True of a rank that a planned change would add: those that train do not need it."""
+    """True for a rank that a planned change would add; the training ranks do not depend on it."""
     culprit: Culprit | None = None
     """The process, where it is known."""
     fact: WorkerFact | None = None
@@ -110,7 +110,7 @@ def gather(
     for member in job.outgoing.members if job.outgoing else ():
         fact = before.get(member.rank)
         stays = (member.rank, member.node) in places
-        # Who has left the generation after the last step is not needed any more.
+        # A rank that left the generation after its last step is no longer needed.
         if not stays and fact is not None and fact.parked_at is None:
             evidence = _against(scene, member, fact)
             if evidence is not None:
@@ -156,7 +156,7 @@ def blame(
 ) -> Blame:
     """Choose the root cause among at least one piece of evidence.
 
-    Genuine before echo, then the earliest, then the lowest rank.
+    Prefer a real failure to an echo, then the earliest, then the lowest rank.
     """
     root = min(evidence, key=lambda e: (e.echo, e.at, e.rank))
     guilty = [e for e in evidence if e is root or not (e.echo or (e.joins and not root.joins))]
@@ -174,7 +174,7 @@ def blame(
 
 
 def all_ranks(generation: Generation, outgoing: Generation | None) -> list[int]:
-    """The ranks of a generation and of the one that it is to relieve."""
+    """The ranks of a generation and of the one that it replaces."""
     both = generation.members + (outgoing.members if outgoing else ())
     return sorted({member.rank for member in both})
 
@@ -223,7 +223,8 @@ def ranks_text(ranks: Sequence[int]) -> str:
 def _of_nodes_cut_off(
     scene: _Scene, known: Mapping[int, WorkerFact], out: set[int]
 ) -> Iterator[Evidence]:
-    """Ranks of nodes whose connection closed while others lost their peers: one explains the other.
+    """Evidence against ranks whose node disconnected while other ranks lost their peers: the two
+    confirm each other.
 
     The failure detector alone would have to wait, since a closed connection by itself says little.
     """
@@ -235,7 +236,8 @@ def _of_nodes_cut_off(
 
 
 def _trains_on(scene: _Scene) -> bool:
-    """Whether ranks of a node that is lost train, although its agent is silent: the others could not without them."""
+    """Whether a lost node's ranks are still training despite its silent agent: the others could not
+    advance without them."""
     generation = scene.job.at_work or scene.generation
     views = scene.survey.views
     speaking = {name for name, view in views.items() if view.speaks}
@@ -247,7 +249,7 @@ def _trains_on(scene: _Scene) -> bool:
     silent_s = max((_silent_s(scene, member) for member in lost), default=0.0)
     still_s = scene.facts.looked_s - sighting_of(scene.job, scene.facts).still_since_s
     slowest_s = max((one.timing.slowest_s for one in heard if one and one.timing), default=0.0)
-    finished = any(one and one.outcome for one in heard)  # which takes all of them
+    finished = any(one and one.outcome for one in heard)  # finishing needs all ranks
     advances = finished or still_s < max(STILL_S, 2 * slowest_s)
     return advances and silent_s < scene.settings.agent_grace_s
 
@@ -281,7 +283,7 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
 
 
 def _as_its_program(fact: WorkerFact) -> WorkerFact:
-    """A worker whose script failed, as if it were the script's own process."""
+    """Present a worker whose script failed as if it were the script's own process."""
     end = fact.program_end
     if end is None:
         return fact
@@ -317,7 +319,8 @@ def _is_echo(fact: WorkerFact) -> bool:
 
 
 def _of_node(scene: _Scene, member: Member, gone: GoneNode, fact: WorkerFact | None) -> Evidence:
-    # It was alive when it last spoke, and what its end did to others came later: this puts it first.
+    # Date it at the node's last report, so that it sorts before the failures that it caused in
+    # others.
     node = scene.facts.nodes.get(member.node)
     heard_at = node.heard_at if node else None
     at = scene.generation.formed_at if heard_at is None else heard_at
@@ -342,7 +345,7 @@ def _of_absence(
     facts: Facts,
     settings: ReconcilerSettings,
 ) -> Evidence | None:
-    """An agent that knows of the generation but lists no such worker."""
+    """Evidence from an agent that knows of the generation but does not list the worker."""
     node = facts.nodes.get(member.node)
     report = node.report if node else None
     if node is None or report is None or not node.holds(member):
@@ -353,7 +356,7 @@ def _of_absence(
     trained = generation.running_at is not None
     if not trained and not report.ready:
         return None  # it spawns as soon as its forkserver is warm; the start deadline bounds that
-    # What an agent had yet to spawn when it crashed, the next one does not spawn either.
+    # A restarted agent does not spawn the workers that its predecessor had yet to spawn.
     orphaned = member.incarnation != report.incarnation
     wait_s = settings.gone_worker_wait_s if trained or orphaned else settings.unspawned_wait_s
     if facts.looked_s - sighting.generation_since_s < wait_s:

@@ -1,8 +1,8 @@
 """What the reconciler looks at besides the replicated state: ``Facts``, one consistent view per turn.
 
-The coordinator calls ``look`` once per turn with the verdicts and newest reports of all nodes; the result remembers
-times: since when a job has its status, since when a failure is seen. It is rebuilt from nothing by a new leader, whose
-clocks then start again: every wait here is short and bounded.
+The coordinator calls ``look`` once per turn with the verdicts and newest reports of all nodes; the
+result remembers when each job's status, or a failure, was first seen. It is rebuilt from scratch by
+a new leader, whose clocks then start again: every wait here is short and bounded.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     stop_deadline_s: float = 300.0
     """From a stop request until all ranks have finished."""
     limit_wait_s: float = 10.0
-    """How long a run that is to end while it recovers waits for slots, to save what its ranks have."""
+    """How long a run that must end during recovery waits for slots to save its ranks' state."""
     echo_wait_s: float = 0.5
     """How long to wait for the root cause when only echoes of a failure are seen."""
     suspect_echo_wait_s: float = 3.5
     """The same while a node of the generation is SUSPECT; longer than the detector takes to decide."""
     gone_worker_wait_s: float = 2.0
-    """How long an agent may leave out a worker that trained before it counts as gone."""
+    """How long an agent may omit a previously training worker from its reports before it counts as
+    gone."""
     unspawned_wait_s: float = 20.0
     """The same for a worker that was never seen."""
     commit_wait_s: float = 5.0
@@ -55,7 +56,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     final_checkpoint_wait_s: float = 60.0
     """How long a finished run waits for its final checkpoint to be whole."""
     final_commit_wait_s: float = 180.0
-    """The same for the commit of one that is; longer than the committer's patience."""
+    """The same for the commit of a complete one; longer than the committer keeps retrying."""
     final_return_wait_s: float = 10.0
     """How long it waits for a lost node that alone has a shard of it: an agent that crashed is back by then."""
     checkpoint_deadline_s: float = 600.0
@@ -66,14 +67,16 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     """How long a lost node's slots keep a job's place at the head of the queue; counted from the loss (wall clock), but
     never longer than this from when the leader saw it."""
     backoff_base_s: float = 0.1
-    """Pause before the first restart of a run that got no further; doubles with each that follows, also without."""
+    """Pause before the first restart of a run that made no progress; doubles with each further such
+    restart."""
     backoff_limit_s: float = 30.0
     grow_pause_s: float = 3.0
     """How long a generation is left alone before it grows."""
     agent_grace_s: float = 10.0
-    """How long a lost node may hold ranks that train as the others show: its agent may come back to them."""
+    """How long a lost node keeps ranks that are evidently still training, in case its agent comes
+    back."""
     regrow_pause_s: float = 30.0
-    """The same where a planned change failed or took ranks away."""
+    """Replaces ``grow_pause_s`` after a planned change that failed or removed ranks."""
     hang: HangSettings = HangSettings()
 
 
@@ -87,14 +90,15 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
     report: NodeReport | None = None
     """The newest one, kept after the node was lost."""
     connected: bool = True
-    """False once its connection closed: its process ended, or the network in between."""
+    """False once its connection closed: its process ended, or the network failed."""
     heard_at: float | None = None
     """When its last report came, in Unix seconds of this leader's clock."""
     behind_s: float = 0.0
-    """What to add to the times of its report for those of this leader's clock."""
+    """Offset that converts the times in its report to this leader's clock."""
 
     def holds(self, member: Member) -> bool:
-        """Whether its report speaks of a worker that was given to ``member.incarnation`` of the node."""
+        """Whether its report covers a worker that was given to ``member.incarnation`` of
+        the node."""
         return self.report is not None and reported_to_hold(self.report, member)
 
 
@@ -105,9 +109,9 @@ def reported_to_hold(report: NodeReport, member: Member) -> bool:
 
 
 class NodeSighting(Struct, frozen=True, gc=False, kw_only=True):
-    """Since when (monotonic seconds) this leader sees a registered node as it is.
+    """When this leader first saw a registered node in its current state (monotonic seconds).
 
-    What the log says of that is from the clock of whoever proposed it, which may be an hour off.
+    The log's timestamps come from the proposer's clock, which may be an hour off.
     """
 
     incarnation: int
@@ -119,7 +123,7 @@ class NodeSighting(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Sighting(Struct, frozen=True, gc=False, kw_only=True):
-    """Since when (monotonic seconds) this leader sees a job as it is."""
+    """When this leader first saw a job in its current state (monotonic seconds)."""
 
     status: JobStatus
     generation: int
@@ -133,11 +137,11 @@ class Sighting(Struct, frozen=True, gc=False, kw_only=True):
     finished_since_s: float | None = None
     """First sight of outcomes of all its ranks."""
     steps: int = 0
-    """Sum of the steps of all ranks, and of what else scripts show of themselves; grows while they are at work."""
+    """Sum of all ranks' steps and of scripts' other signs of progress; grows while they work."""
     evaluating: int = 0
     """Ranks that evaluate."""
     still_since_s: float = 0.0
-    """First sight of ``steps`` and ``evaluating`` as they are."""
+    """When ``steps`` or ``evaluating`` last changed."""
     shards_since_s: dict[int, float] = {}
     """First sight of a durable shard, by checkpoint step."""
     abandoned_since_s: dict[int, float] = {}
@@ -155,7 +159,7 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     node_sightings: dict[str, NodeSighting] = {}
     sightings: dict[str, Sighting] = {}
     looked_s: float = 0.0
-    """This look, monotonic."""
+    """When these facts were collected (monotonic)."""
     writing: frozenset[CheckpointKey] = frozenset()
     """Manifests that the coordinator is writing or has written and not yet seen committed."""
     write_failures: dict[CheckpointKey, str] = {}
@@ -196,7 +200,7 @@ def look(
 
 
 def sighting_of(job: Job, facts: Facts) -> Sighting:
-    """Since when the job is as it is; right also when ``job`` changed after the look."""
+    """The job's `Sighting`; correct even if ``job`` changed after the facts were collected."""
     seen = facts.sightings.get(job.job_id)
     if seen and (seen.status, seen.generation) == (job.status, job.generation_number):
         return seen
@@ -214,7 +218,7 @@ def lasted_s(job: Job, facts: Facts, now: Now) -> float:
 
 
 def node_sighting_of(node: Node, facts: Facts) -> NodeSighting:
-    """The same of a node."""
+    """Like ``sighting_of``, for a node."""
     return _node_sighting(facts.node_sightings.get(node.name), node, facts.looked_s)
 
 
@@ -224,7 +228,7 @@ def members_facts(job: Job, facts: Facts) -> dict[int, WorkerFact]:
 
 
 def ranks_of(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFact]:
-    """The same of any generation of the job."""
+    """Like ``members_facts``, for any generation of the job."""
     wanted = (job.job_id, job.run_id, generation.number)
     known = facts.ranks.get(wanted)
     if known is None:
@@ -261,7 +265,8 @@ def seats(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFac
 
 
 def _former_ranks(outgoing: Generation, generation: Generation) -> dict[int, int]:
-    """By rank of a planned generation that is not new there: the rank before, as the agents renumber them."""
+    """Map each carried-over rank of a planned generation to its previous rank, as the agents
+    renumber them."""
     former: dict[int, int] = {}
     places = {member.rank: member.node for member in outgoing.members}
     moving = {rank: node for rank, node in places.items() if rank >= len(generation.members)}

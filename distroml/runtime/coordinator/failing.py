@@ -1,7 +1,7 @@
 """The end of a generation: who is to blame, and whether the run gets another one.
 
-Pure; used by ``reconciler``. ``evidence`` finds out what happened; here is decided what follows from it:
-recover after a pause, take a corrupt checkpoint out of use, or give up.
+Pure; used by ``reconciler``. ``evidence`` finds out what happened; this module decides the
+consequence: recover after a pause, take a corrupt checkpoint out of use, or give up.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
 def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evidence]:
-    """Signs of failure of the ranks of the generation, and of the one that it is to relieve."""
+    """Signs of failure of the ranks of the generation, and of the one that it replaces."""
     return gather(
         run.job,
         run.generation,
@@ -69,7 +69,8 @@ def verdict_on(turn: Turn, run: Running, evidence: list[Evidence]) -> Blame | No
     failing_s = sighting_of(run.job, turn.facts).failing_since_s
     if verdict.echoes_only and failing_s is not None:
         suspect = turn.survey.suspects(run.generation.members)
-        # Ranks that change over stand between two generations for a moment, which is no failure.
+        # During a planned change, ranks are briefly between two generations, which is not a
+        # failure.
         longer = suspect or outgoing is not None
         wait_s = turn.settings.suspect_echo_wait_s if longer else turn.settings.echo_wait_s
         if turn.now.monotonic_s - failing_s < wait_s:
@@ -134,9 +135,10 @@ def _backoff_s(turn: Turn, job: Job, highest_step: int) -> float:
 
 
 def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
-    """Take the checkpoint that a rank cannot begin with out of use, so that the next generation reads an older one.
+    """Take a checkpoint that a rank cannot load out of use, so that the next generation reads an
+    older one.
 
-    One that is only away is waited for first.
+    If it is merely unreachable, the run waits for it first.
     """
     source = _source(run)
     final, waited_s = {FailureKind.CORRUPT_CHECKPOINT}, _waited_s(turn, run)
@@ -158,7 +160,7 @@ def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decis
 
 
 def _waited_s(turn: Turn, run: Running) -> float:
-    """For how long the generations before this one failed, one after the other, for want of nodes that are away."""
+    """How long the preceding generations have been failing in a row because nodes are away."""
     since = turn.now.wall_s
     for incident in reversed(run.job.incidents):
         if incident.cause.kind is not FailureKind.CHECKPOINT_AWAY:
@@ -185,7 +187,8 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     Those furthest behind keep the others waiting.
     """
     sighting = sighting_of(run.job, turn.facts)
-    # While a planned change lasts, the others train, and the status tells of their checkpoints.
+    # During a planned change the other ranks keep training, and the status changes with their
+    # checkpoints.
     since_s = sighting.generation_since_s if run.job.outgoing else sighting.since_s
     waited_s = turn.now.monotonic_s - since_s
     late = [
@@ -209,7 +212,7 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
 
 
 def _came_to(fact: WorkerFact | None) -> int:
-    """How far a rank has come that does not train yet."""
+    """How far a rank that is not yet training has got."""
     if fact is None or fact.phase not in _ON_THE_WAY:
         return 0
     return 1 + _ON_THE_WAY.index(fact.phase) + (len(fact.rendezvous) > 0)
@@ -228,7 +231,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     sighting = sighting_of(run.job, turn.facts)
     still_s = turn.now.monotonic_s - max(sighting.still_since_s, sighting.since_s)
     if len(seen) < len(run.generation.members):
-        still_s = 0.0  # those that are not heard may be why: the failure detector is at it
+        still_s = 0.0  # silent ranks may be the cause; leave that to the failure detector
     if run.job.spec.script is not None:
         found = find_idle(seen, still_s, turn.settings.hang)
     else:
@@ -240,7 +243,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     culprit = next(m for m in run.generation.members if m.rank == found.rank)
     reason = f"worker {culprit.rank} on node {culprit.node} {found.said}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
-    if found.only_script:  # its worker ends it, and has the standby process
+    if found.only_script:  # its worker kills it and keeps the standby process
         verdict = replace(verdict, culprits=())
     return replace(verdict, observed_at=turn.now.wall_s - found.since_s)
 
@@ -250,7 +253,8 @@ def lost_at_the_end(
 ) -> Blame | None:
     """The blame for ranks that finished and were lost with their node before their last shard was anywhere else.
 
-    The state that the run ended with is gone with them, so it has to be made again; None while a node may come back.
+    The state that the run ended with is gone with them, so it has to be recomputed; None while a
+    node may come back.
     """
     step = outcomes[min(outcomes)].checkpoint_step
     durable = {shard.rank for one in at.open if one.step == step for shard in one.shards}
@@ -279,7 +283,7 @@ def _may_come_back(turn: Turn, node: str) -> bool:
 
 
 def unasked_stop(turn: Turn, run: Running) -> Blame:
-    """The verdict over workers that stopped in good order although nobody asked."""
+    """The verdict on workers that stopped cleanly without being asked to."""
     reason = f"{ranks_text(sorted(run.ranks))} stopped at step {run.highest_step} without a request"
     return made_up(turn, run, FailureKind.ERROR, reason, run.generation.members)
 

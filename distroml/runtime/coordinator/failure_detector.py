@@ -39,7 +39,7 @@ class DetectorSettings(Struct, frozen=True, kw_only=True):
 
 
 class NodeObservation(Struct, frozen=True, kw_only=True):
-    """What the leader knows of one node's voice. Times are the leader's monotonic seconds."""
+    """What the leader has heard from one node. Times are the leader's monotonic seconds."""
 
     node: str
     incarnation: int
@@ -132,8 +132,8 @@ def _closed(
     listening: Listening,
     settings: DetectorSettings,
 ) -> _Opinion:
-    # A follower sees connections close just as a leader does, so the election does not restart this one:
-    # the node of the leader that died is LOST as soon as its successor looks.
+    # A follower sees connections close just as a leader does, so the election does not restart this
+    # timer: the node of the leader that died is LOST as soon as its successor looks.
     down_s = last_heard_s if seen.down_since_s is None else seen.down_since_s
     silent_s = now_s - max(last_heard_s, down_s, listening.awake_since_s)
     reason = f"connection closed and silent for {max(0.0, silent_s):.1f} s"

@@ -1,7 +1,8 @@
-"""Forms the next generation of a job: where and when one that waits starts, what a planned change makes of one at work.
+"""Forms a job's next generation: starts waiting jobs, and makes planned changes to running ones.
 
-Pure; used by ``reconciler``. ``scheduler`` finds the slots, ``resizing`` the changes; here they become commands, from
-the state that is furthest: survivors', or the newest checkpoint, for whose commit a recovery waits a moment.
+Pure; used by ``reconciler``. ``scheduler`` finds the slots, ``resizing`` the changes; here they
+become commands. A generation starts from the most advanced state: that of the survivors, or the
+newest checkpoint, for whose commit a recovery waits a moment.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ _Left = tuple[tuple[Member, WorkerFact], ...]
 
 
 def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
-    """What a failed generation left on nodes where ranks can be: survivors with their former ranks, and spares."""
+    """A failed generation's survivors, with their former ranks, and its spares, on usable nodes."""
     incarnations = {host.node: host.incarnation for host in seen.hosts}
     return tuple(
         (Member(fact.rank, 0, name, incarnations[name]), fact)
@@ -99,15 +100,17 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: 
 def _awaited(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, done: int | None
 ) -> int | None:
-    """The newest step whose commit is still waited for; None where ``done``, the steps that survivors have, are as many."""
+    """The newest step whose commit is awaited; None if the survivors' ``done`` steps already reach
+    it."""
     if now.monotonic_s - sighting_of(job, facts).since_s >= settings.commit_wait_s:
         return None
-    assert job.generation is not None  # it recovers
+    assert job.generation is not None  # the job is recovering
     number, goes_on = job.generation.number, job.generation.resume_step
     committing = [
         step
         for job_id, of, step in facts.writing
-        # Also what the one before had whole, where the log would take it: the one that failed now may never have begun.
+        # Include the previous generation's checkpoints if the log would accept them: the failed one
+        # may never have started.
         if job_id == job.job_id
         and (of == number or (of == number - 1 and (job.generation.planned or step <= goes_on)))
     ]
@@ -122,9 +125,9 @@ def on_waiting(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
-    """Most steps that a survivor among the ranks has for certain; None where none of them has a state.
+    """The highest step that a surviving rank is certain to have; None if none has any state.
 
-    Where fewer stay on a node than there are, it is up to its agent who.
+    If only some of a node's survivors stay, its agent chooses which.
     """
     kept: _Left = ()
     left = _left_of(job, turn.facts, turn.survey)
@@ -151,9 +154,9 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
     if any(
         one.action.step > (done or 0) for one in writing if isinstance(one.action, WriteManifest)
     ):
-        return writing  # and then resumed from
+        return writing  # commit first, then resume from it
     if _awaited(job, turn.facts, turn.now, turn.settings, done) is not None:
-        return writing  # there was no room for the survivors who need not wait
+        return writing  # the survivors that were far enough ahead got no slots
     return [*writing, _form(turn, job, placement, done)]
 
 
@@ -171,7 +174,7 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
     elif number > 1:
         source = f" from the checkpoint of step {saved}" if newest else " from scratch"
         if job.spec.script is not None:
-            source = ""  # from where it goes on, only the script knows
+            source = ""  # only the script knows where it resumes
     reason = f"generation {number}: {describe(placement.members)}{source}"
     generation = Generation(
         number=number,

@@ -1,18 +1,21 @@
 """Which directories of a run in a checkpoint store nobody needs any more. Pure; ``collecting`` carries it out.
 
-A directory is needed while the state lists its checkpoint, or another job begins with it. What is not listed is
+A directory is needed while the state lists its checkpoint, or another job starts from it. An
+unlisted directory is one of:
 
-- **removed** by request from a run that has ended: it goes at once;
-- **passed**: below the newest committed step, so it was retired or never whole. It goes at once: the state machine
-  refuses a commit behind the newest one, so its files can never be listed again. Should the newest one be corrupt, a later
-  generation may come to this step, with files of its own;
-- **open**: above the newest committed step of a run that goes on. It may become whole any moment, or the run comes to
-  this step again and finds its files there: never touched, also where a corrupt one of this step was removed by request;
-- **orphaned**: the same of a run that has ended. Its generation is dead and the directory never whole; it goes after a
-  grace, in which a person may look at it.
+- **removed** by request from a run that has ended: deleted at once;
+- **passed**: below the newest committed step, so it was retired or never whole. Deleted at once:
+  the state machine refuses a commit older than the newest one, so its files can never be listed
+  again. Should the newest one be corrupt, a later generation may come to this step, with files of
+  its own;
+- **open**: above the newest committed step of an active run. It may become whole any moment, or the
+  run comes to this step again and finds its files there: never touched, even if a corrupt one of
+  this step was removed by request;
+- **orphaned**: the same for a run that has ended. Its generation is dead and the directory will
+  never be complete; it is deleted after a grace period for inspection.
 
-Jobs that the state does not know are not looked at: their data is their owner's. Nor are directories of imported jobs,
-but for those that were removed by request: another cluster may be using them.
+Jobs unknown to the state are ignored: their data belongs to its owner. So are the directories of
+imported jobs, unless removed by request: another cluster may be using them.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ def directories_in(listing: Iterable[str], job: Job) -> dict[str, int]:
 
 
 def begun_with(state: ClusterState) -> frozenset[str]:
-    """Directories that jobs which have not ended begin with, of whichever job."""
+    """Directories that active jobs start from, whichever job wrote them."""
     initial = (one.initial for one in state.jobs.values() if not one.terminal)
     return frozenset(
         name for one in initial if one is not None for name in (one.directory, *one.refers_to)
@@ -70,11 +73,12 @@ def garbage(
     *,
     grace_s: float,
 ) -> tuple[Garbage, ...]:
-    """What of ``found`` is to be deleted now, by step.
+    """The directories in ``found`` to delete now, by step.
 
     Args:
-        found: directories of the run with their steps, listed before ``job`` was read from an up-to-date state.
-        held: as of ``needed``.
+        found: directories of the run with their steps, listed before ``job`` was read from an
+            up-to-date state.
+        held: see ``needed``.
         seen_since_s: when each was first seen, monotonic seconds.
         grace_s: how long orphans stay.
     """

@@ -1,9 +1,10 @@
 """Finds the rank that hangs, and says why, from what agents see of the ranks of a generation.
 
-Pure; used by ``reconciler``. A rank that stands still stops all others within a step, since they wait for it
-in a collective. So there is nothing to see but that nobody advances, and the culprit is the one that does not wait:
-its process is stopped, or its control thread says nothing, or it is busy outside of collectives, or it came to the
-collective last. How long is too long is learnt from the steps of the job itself; of an evaluation nothing is known.
+Pure; used by ``reconciler``. A rank that stands still stops all others within a step, since they
+wait for it in a collective. So the only symptom is that no rank advances, and the culprit is the
+one that does not wait: its process is stopped, or its control thread is silent, or it is busy
+outside of collectives, or it came to the collective last. The deadline is derived from the job's
+own step times; there is no such estimate for evaluations.
 """
 
 from __future__ import annotations
@@ -17,22 +18,23 @@ from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
 
 SILENT_S = 4 * PULSE_S
-"""A control thread that says nothing for longer does not run."""
+"""A control thread that is silent for longer is not running."""
 
 
 _BEFORE_TRAINING = frozenset({WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING})
 
 
 class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
-    """How long nothing may happen."""
+    """Limits on the time without progress."""
 
     stopped_grace_s: float = 2.0
     """How long a process may be stopped (a debugger, a job control signal)."""
     steps: float = 10.0
-    """Deadline in slowest steps of the job."""
+    """The deadline, as a multiple of the job's slowest step."""
     floor_s: float = 10.0
     script_floors: float = 3.0
-    """So many times as long for scripts, which may wait for anything between two steps."""
+    """Multiplier of the minimum deadline for scripts, which may wait for anything between two
+    steps."""
     ceiling_s: float = 600.0
     """Also the deadline while no step has been timed, and of an evaluation."""
 
@@ -44,9 +46,9 @@ class Hang(Struct, frozen=True, kw_only=True):
     said: str
     """End of a sentence that starts with the worker."""
     since_s: float
-    """For how long."""
+    """How long it has been hanging."""
     only_script: bool = False
-    """True where a script hangs, and the worker that runs it is sound."""
+    """True if the script hangs but its worker is healthy."""
 
 
 def find_hang(
@@ -55,7 +57,7 @@ def find_hang(
     """The rank that keeps a generation from going on, if one does.
 
     Args:
-        ranks: what is known of each rank, as of reports that are not old.
+        ranks: what is known of each rank, from recent reports.
         still_s: for how long none of them has advanced, or begun or ended an evaluation.
     """
     return _stopped(ranks, settings) or _without_progress(ranks, still_s, settings)
@@ -64,7 +66,8 @@ def find_hang(
 def find_idle(
     ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
 ) -> Hang | None:
-    """The same of ranks that run a script. One that computes without making steps counts as evaluating.
+    """Like ``find_hang``, for ranks that run a script. One that computes without making steps
+    counts as evaluating.
 
     Args:
         still_s: for how long none of them has completed a step or printed anything.
@@ -93,7 +96,8 @@ def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float
 
 
 def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
-    """The rank that has not told its agent since that restarted that it trains, although its generation does."""
+    """The rank of a training generation that has not reported training since its agent
+    restarted."""
     mute = {
         rank: fact.silent_s
         for rank, fact in ranks.items()

@@ -1,4 +1,4 @@
-"""What an incident was, as a trace: one span for the recovery and one for each of its phases. Pure.
+"""Turns an incident into a trace: one span for the recovery and one for each of its phases. Pure.
 
 An incident *closes* when all ranks of the next generation have completed a step, when that generation fails too, or
 when the run ends. ``IncidentWatch`` sees it close in the replicated log. Each node applies every entry, so the node that
@@ -24,7 +24,7 @@ AttributeValue = str | int | float | bool | tuple[int, ...]
 
 
 class Span(Struct, frozen=True):
-    """Something that lasted; times are Unix seconds."""
+    """An interval of a trace; times are Unix seconds."""
 
     name: str
     span_id: int
@@ -42,14 +42,14 @@ class IncidentTrace(Struct, frozen=True):
     root: Span
     phases: tuple[Span, ...]
     error: str
-    """Why the run did not recover; empty where it did, or where somebody ended it."""
+    """Why the run did not recover; empty if it did, or if somebody ended it."""
 
 
 class IncidentWatch:
     """A replica's listener that hands on each incident which an entry of this node closes.
 
     Args:
-        state: the replicated state as of the entry that is told.
+        state: the replicated state as of the entry being applied.
         closed: called with the trace, within the event loop's turn: must not block.
     """
 

@@ -1,9 +1,10 @@
-"""Whether an error would only come again: a wrong specification, or the same exception at the same step or in a row.
+"""Whether an error is bound to recur: an invalid spec, or the same exception at the same step or
+repeatedly.
 
-Pure; used by ``failing``. What it compares with is in the incidents of the job, so a new leader decides alike. A retry
-costs little, and giving up too early costs the run. So in doubt the run is tried again: whatever may have been the
-moment's fault (memory, disks, the network, other processes) keeps its restarts, and so does every failure without an
-exception.
+Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader decides
+alike. A retry costs little, and giving up too early costs the run. So in doubt the run is tried
+again: whatever may be transient (memory, disks, the network, other processes) keeps its restarts,
+and so does every failure without an exception.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from distroml.errors import InvalidSpec, all_kinds
 from distroml.model import BLAMELESS, Cause, FailureKind, Job
 
 MAX_SAME_IN_A_ROW = 3
-"""So many failures in a row with the same error end a run, even if it completes steps in between."""
+"""This many failures in a row with the same error end a run, even if it completes steps in
+between."""
 MAX_QUOTED_BYTES = 300
 """How much of an error a reason quotes, so that what follows from it has room too."""
 COMPARED_CHARACTERS = 800
@@ -32,7 +34,7 @@ _MOMENTARY = re.compile(
     r"|dataloader worker|\bkilled\b|StoreError|CheckpointAway|OutcomeUnknown",
     re.IGNORECASE,
 )
-"""What errors say that may be over the next time."""
+"""Error messages that indicate a transient fault."""
 _CHANGING = (
     (re.compile(r"\b0x[0-9a-f]+\b", re.IGNORECASE), "0x…"),
     (
@@ -56,10 +58,10 @@ _CHANGING = (
 
 
 def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
-    """Why no retry can help, beginning with the error itself; None where one may.
+    """Why no retry can help, beginning with the error itself; None if one might.
 
     Args:
-        cause: of the failure that is being decided on; no echo of another one.
+        cause: the root cause of the failure, not an echo.
         highest_step: most steps that any rank has completed.
     """
     error = cause.error
@@ -125,7 +127,8 @@ def _comparable(cause: Cause, nodes: tuple[str, ...]) -> str:
 
 
 def _is_momentary(cause: Cause) -> bool:
-    """Whether the error, or one that it came from, may be over the next time; lines of code say nothing of that."""
+    """Whether the error, or one in its chain, may be transient. Source lines in the traceback are
+    ignored."""
     lines = (cause.traceback or "").splitlines()
     told = [line for line in lines if line and not line[0].isspace()]
     told = [
@@ -135,7 +138,7 @@ def _is_momentary(cause: Cause) -> bool:
 
 
 def _quoted(cause: Cause) -> str:
-    """The error on one line, with who told of it: other nodes may have what this one lacks."""
+    """The error on one line, with who reported it: other nodes may have what this one lacks."""
     text = " ".join((cause.error or "").split()).rstrip(".")
     data = text.encode()
     if len(data) > MAX_QUOTED_BYTES:

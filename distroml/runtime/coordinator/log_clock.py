@@ -1,7 +1,7 @@
-"""The times that enter the log: Unix seconds, which go on evenly while a recovery is measured.
+"""Timestamps for the log: Unix seconds that never jump while a recovery is being timed.
 
-How long a recovery took is the difference of such times. A host's clock may be set at any moment, by hand or by NTP, so
-it is followed only while nothing is measured.
+Recovery time is a difference of such timestamps. The host's clock may be set at any moment, by hand
+or by NTP, so it is followed only while nothing is being timed.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from collections.abc import Callable
 from distroml.model import Job
 
 HOLD_MOST_S = 3600.0
-"""A recovery that takes longer, for want of nodes perhaps, does not keep a wrong clock for ever."""
+"""Longest time to ignore the host's clock, so that a stuck recovery (no nodes, say) cannot keep
+ours wrong forever."""
 
 
 class LogClock:
-    """One node's.
+    """One node's clock for log entries.
 
     Args:
         wall: Unix seconds of the host.
@@ -36,7 +37,7 @@ class LogClock:
         return now_s + self._ahead_s
 
     def hold(self, measures: bool) -> None:
-        """Whether something is measured now."""
+        """Set whether a recovery is being timed."""
         if not measures:
             self._held_since_s = None
         elif self._held_since_s is None:

@@ -1,4 +1,4 @@
-"""What follows from a failure at once: the next generation, decided with it and proposed in the same breath.
+"""Decides the next generation together with a failure, so that both are proposed at once.
 
 Pure. A recovery would otherwise wait for two commits one after the other, and training stands still meanwhile. So the
 decision to fail a generation is carried out on a copy of the state, and if the next generation can be formed there,
@@ -28,7 +28,8 @@ def with_next_generations(
     settings: ReconcilerSettings,
     decisions: Sequence[Decision],
 ) -> list[Decision]:
-    """The decisions, with the next generation of each job that fails one now, where it can be formed at once."""
+    """The decisions, plus the next generation of each job that is failing now, if it can be formed
+    at once."""
     failing = [d.action for d in decisions if isinstance(d.action, FailGeneration)]
     if not failing:
         return list(decisions)

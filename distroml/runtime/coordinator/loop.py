@@ -1,7 +1,8 @@
 """The leader's loop: facts in, decisions of the pure functions out, proposed through the log.
 
-Runs on every node and does nothing unless that node leads. It keeps nothing that a successor would miss: what it
-remembers between turns (since when it sees what, which manifests it is writing) is rebuilt from reports and state.
+Runs on every node and does nothing unless that node leads. It keeps nothing that a successor would
+miss: what it remembers between turns (when it first saw things, which manifests it is writing) is
+rebuilt from reports and state.
 
 A turn never waits. The decisions on one job or node are proposed in order, those on different ones side by side, so
 that one slow proposal holds up nobody else. While they are under way that job or node gets no further decisions;
@@ -39,7 +40,8 @@ from distroml.runtime.coordinator.run_clocks import RunClocks
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
 PAUSE_PER_TURN = 3.0
-"""Pause after a turn in parts of its own duration: with thousands of jobs, turns take a quarter of the loop at most."""
+"""Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter
+of the loop at most."""
 FREE_TURN_S = 0.01
 """Shorter turns need no pause: a recovery waits for the next one."""
 MAX_PAUSE_S = 0.5
@@ -49,13 +51,14 @@ PROPOSE_TIMEOUT_S = 5.0
 MAX_UNDER_WAY = 256
 """Jobs and nodes with proposals under way; the others wait for the next turn."""
 REFUSED_PAUSE_S = 0.5
-"""How long a job or node is left alone after a proposal that failed or was refused, lest it be repeated at full speed."""
+"""How long a job or node is left alone after a proposal that failed or was refused, to avoid a
+tight retry loop."""
 GONE_S = 60.0
 """A node that is lost and was not heard for so long will report anew before it gets work."""
 WAITING_AGE_S = 0.25
-"""How old the reasons may be that clients are told for waiting jobs; more where they take long to find."""
+"""How long the reasons shown for waiting jobs are cached; longer if they are slow to compute."""
 FAR_BEHIND = "hundreds of jobs are ahead of it"
-"""What those are told that no turn looks at yet (``queue_window``)."""
+"""The reason shown for jobs beyond the ``queue_window``."""
 
 _log = logging.getLogger(__name__)
 
@@ -87,8 +90,8 @@ class Coordinator:
 
     Args:
         may_decide: False while this node, although it leads, can propose nothing yet.
-        is_deleting: as of ``Committer``.
-        clock: that of what this node proposes.
+        is_deleting: see ``Committer``.
+        clock: timestamps this node's proposals.
     """
 
     def __init__(
@@ -126,7 +129,8 @@ class Coordinator:
         )
         self._clocks = RunClocks()
         self._window: tuple[ClusterState, int, ClusterState] | None = None
-        """A state, up to where all nodes had applied the log, and what turns look at of it."""
+        """Cache: a state, the index that all nodes had applied, and the part of that state that
+        turns look at."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
         self._waiting: dict[str, str] = {}
@@ -230,7 +234,8 @@ class Coordinator:
         return self._window[2]
 
     def _applied_by_all(self, state: ClusterState) -> int:
-        """Up to where all nodes that may have workers have applied the log, by their newest reports."""
+        """The index up to which all nodes that may have workers have applied the log, by their
+        newest reports."""
         now_s, applied = time.monotonic(), state.index
         for name, node in state.nodes.items():
             report = self._observations.report(name)
@@ -306,7 +311,7 @@ class Coordinator:
     ) -> None:
         try:
             for together in chain:
-                # In this order: a task begins with what it does until it waits, which is to hand the entry over.
+                # Order is preserved: each task submits its entry before its first await.
                 proposing = [self._propose_one(subject, *one, term) for one in together]
                 for outcome in await asyncio.gather(*proposing, return_exceptions=True):
                     if isinstance(outcome, BaseException):

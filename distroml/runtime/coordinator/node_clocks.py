@@ -1,7 +1,7 @@
-"""Times that agents told, on the leader's clock: those of two hosts may be an hour apart.
+"""Converts agents' timestamps to the leader's clock: two hosts' clocks may be an hour apart.
 
-A report says what its host's clock shows, and its coming says when that was here. The rest is the way of the report,
-which takes longer now and then, and never less than no time.
+A report carries its host's time, and its arrival gives the matching local time. The only error is
+the transit time, which varies but is never negative.
 """
 
 from __future__ import annotations
@@ -11,16 +11,17 @@ from msgspec.structs import replace
 from distroml.reports import WorkerFact
 
 SLOWEST_REPORT_S = 5.0
-"""A report that seems later than others by more was not slow: the clock was set."""
+"""If a report seems delayed by more than this, the node's clock was set."""
 AGREE_S = 1.0
 """Clocks that NTP sets differ by less; their times are taken as they are."""
 
 
 def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
-    """When, in the monotonic seconds of ``heard_s``, a node's clock showed 0; the quickest report says it best.
+    """When, in the monotonic seconds of ``heard_s``, a node's clock showed 0; the fastest report
+    gives the best estimate.
 
     Args:
-        known: the answer for the report before; None for the first of a node's life.
+        known: the previous estimate; None for a node's first report since it started.
         heard_s: when the report came.
         told_at: when it was made, by the node's clock.
     """
@@ -29,7 +30,7 @@ def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
 
 
 def on_our_clock(fact: WorkerFact, behind_s: float) -> WorkerFact:
-    """``fact`` with the times that it has on a clock which shows ``behind_s`` more than the node's."""
+    """``fact`` with its times converted to a clock that is ``behind_s`` ahead of the node's."""
 
     def later(at: float | None) -> float | None:
         return None if at is None else at + behind_s

@@ -51,15 +51,16 @@ class NodeView(Struct, frozen=True, kw_only=True):
     incarnation: int
     """The newest known, registered or heard."""
     report: NodeReport | None
-    """Only if it speaks for the registered incarnation."""
+    """Set only if it comes from the registered incarnation."""
     returned: NodeReport | None = None
-    """Of a later incarnation, which has yet to register."""
+    """The report of a later incarnation, which has yet to register."""
 
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to ``member.incarnation`` may still run there.
 
-        An agent that has come back says so before it is registered. Afterwards the log and its reports have to agree: a rank
-        that only one of them takes for valid would be waited for by one part of the decisions and overlooked by the other.
+        An agent that has come back says so before it is registered. Afterwards the log and its
+        reports have to agree: a rank that only one of them considers valid would be waited for by
+        one part of the decisions and overlooked by the other.
         """
         if self.returned is not None:
             return reported_to_hold(self.returned, member)
@@ -79,7 +80,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
 
     @property
     def unfit(self) -> str:
-        """Why no worker can be started there; empty while nothing speaks against it."""
+        """Why no worker can be started there; empty if no problem is known."""
         return self.report.unfit if self.report is not None else ""
 
     @property
@@ -95,13 +96,13 @@ class Survey(Struct, frozen=True, kw_only=True):
     views: dict[str, NodeView]
     hosts: tuple[Host, ...]
     unheard: tuple[str, ...]
-    """Nodes whose first report, or whom they reach, is awaited before anything is placed."""
+    """Nodes whose first report or reachability results must arrive before anything is placed."""
     returning_slots: int
     """Slots of nodes that cannot get work now but may be back soon."""
 
     @property
     def without_slots(self) -> list[str]:
-        """Of each node that is there and offers no slots: why."""
+        """For each live node that offers no slots, the reason."""
         drained = NodeStatus.DRAINING
         return [
             f"{name} cannot start workers ({view.unfit})" if view.unfit else f"{name} is drained"
@@ -110,7 +111,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         ]
 
     def changes(self) -> list[SetNodeStatus]:
-        """The commands that make the log agree."""
+        """The commands that record the new statuses in the log."""
         return [
             SetNodeStatus(
                 name=name,
@@ -139,7 +140,7 @@ class Survey(Struct, frozen=True, kw_only=True):
             return GoneNode(FailureKind.NODE_LEFT, f"left ({view.reason})")
         if view.leaving and not may_move:
             return GoneNode(FailureKind.NODE_LEFT, f"is draining ({view.reason})")
-        if view.unfit:  # which is no fault of the job's: no restart is counted
+        if view.unfit:  # not the job's fault, so no restart is counted
             return GoneNode(FailureKind.NODE_LEFT, f"cannot start workers ({view.unfit})")
         return None
 
@@ -149,7 +150,8 @@ class Survey(Struct, frozen=True, kw_only=True):
         return view is not None and view.status is NodeStatus.DRAINING
 
     def worker_protocol(self, members: Iterable[Member]) -> int | None:
-        """The version of workers that a generation with these members has; None where none of their nodes speaks."""
+        """The worker version of a generation with these members; None if none of their nodes has a
+        current report."""
         views = (self.views.get(member.node) for member in members)
         return next((view.report.worker_protocol for view in views if view and view.report), None)
 

@@ -18,7 +18,7 @@ from distroml.runtime.coordinator.node_clocks import AGREE_S, zero_of
 from distroml.runtime.coordinator.worker_versions import unreserved
 
 MAX_NODES = 4096
-"""Most nodes that are remembered. Host names come and go, and the oldest make room."""
+"""Most nodes that are remembered. Host names come and go, and the oldest are evicted."""
 
 
 class ObservedNode(Struct, frozen=True):
@@ -46,7 +46,7 @@ class _Heard(Struct):
     zero_s: float
     """When its clock showed 0; see ``node_clocks``."""
     telling: tuple[object, ...] | None = None
-    """As of ``_telling``, once it was needed."""
+    """Cached result of ``_telling``."""
 
 
 class Observations:
@@ -61,13 +61,13 @@ class Observations:
     ) -> None:
         self._name = name
         self._relays = relays
-        """Voters, whose word about others a learner takes; nobody's on a voter."""
+        """On a learner, the voters whose relayed reports it accepts; empty on a voter."""
         self._monotonic = monotonic
         self._heard: dict[str, _Heard] = {}
         self._linked: set[str] = set()
         """Peers with a connection; others may be heard through a voter."""
         self._down_since_s: dict[str, float] = {}
-        """Those that had one, the first to lose it first."""
+        """When each disconnected peer lost its connection, earliest first."""
         self._registered: Mapping[str, object] = {}
         self._decoder: msgspec.msgpack.Decoder[NodeReport | list[NodeReport]] = (
             msgspec.msgpack.Decoder(NodeReport | list[NodeReport])
@@ -77,7 +77,7 @@ class Observations:
     def receive(self, peer: str, body: bytes) -> Received:
         """Take the report that a peer sent, or what a voter passes on of several learners.
 
-        Left out is what is bad, not the peer's to tell, or older than what we have.
+        Ignores reports that are invalid, stale, or that the peer may not relay.
         """
         try:
             told = self._decoder.decode(body)
@@ -141,7 +141,7 @@ class Observations:
         self._registered = nodes
 
     def _make_room(self) -> bool:
-        """Forget who was unheard for longest and has no connection; False if there is nobody."""
+        """Evict the disconnected node that has been silent longest; False if there is none."""
         silent = self._heard.keys() - self._linked - {self._name}
         if silent:
             self._forget(min(silent, key=lambda name: (self._heard[name].at_s, name)))
@@ -162,7 +162,8 @@ class Observations:
         return now_s - heard.at_s if heard else 0.0
 
     def behind_s(self, node: str, now: Now) -> float:
-        """What to add to the times in a node's report for those of ``now``; 0 where the clocks agree."""
+        """Offset that converts the times in a node's report to the clock of ``now``; 0 if the
+        clocks agree."""
         heard = self._heard.get(node)
         behind_s = heard.zero_s + now.wall_s - now.monotonic_s if heard else 0.0
         return behind_s if abs(behind_s) > AGREE_S else 0.0
@@ -194,10 +195,11 @@ class Observations:
 
 
 def _telling(report: NodeReport) -> tuple[object, ...]:
-    """Everything in a report that a decision may hang on at once: not that it came, and not steps completed.
+    """The parts of a report that may need an immediate decision, which excludes its arrival and its
+    step counts.
 
-    What follows from time alone is decided at every turn of the coordinator, so it need not hurry for the rest: with
-    a thousand workers a turn takes milliseconds.
+    Time-based decisions are made in every regular turn, so the rest needs no extra one: with a
+    thousand workers a turn takes milliseconds.
     """
     return (
         report.incarnation,

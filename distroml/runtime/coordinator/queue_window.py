@@ -1,8 +1,8 @@
 """The part of thousands of jobs that a turn of the coordinator looks at.
 
-Pure. The queue is strict, so of thousands of waiting jobs only the first ones can start; looking at all of them
-would take longer than an election timeout. Of jobs that have ended, those matter of which some node has yet to learn: it
-may still start their workers.
+Pure. The queue is strict, so of thousands of waiting jobs only the first ones can start; looking at
+all of them would take longer than an election timeout. An ended job matters only while some node
+has not learned of its end and may still start its workers.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ def present_part(state: ClusterState, applied_by_all: int, window: int = WINDOW)
 
 
 def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
-    """``state`` without the QUEUED jobs behind the first ``window`` ones.
+    """``state`` without the QUEUED jobs after the first ``window`` ones.
 
-    Jobs larger than all registered nodes together stand aside in the scheduler, so they are counted apart: any
-    number of them at the head of the queue keeps nobody else from being seen.
+    The scheduler skips jobs that are larger than the whole cluster, so they are counted separately:
+    however many are at the head of the queue, they hide no other job.
     """
     queued = [job for job in state.jobs.values() if job.status is JobStatus.QUEUED]
     if len(queued) <= window:
@@ -41,7 +41,7 @@ def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
     queued.sort(key=_queue_order)
     fitting = [job for job in queued if job.spec.resources.fewest <= slots]
     larger = [job for job in queued if job.spec.resources.fewest > slots]
-    # Those that wait to begin with another job's checkpoint are seen, lest that be retired.
+    # Keep jobs that will start from another job's checkpoint, so that it is not retired.
     behind = {job.job_id for job in (*fitting[window:], *larger[window:]) if job.initial is None}
     return replace(state, jobs={key: job for key, job in state.jobs.items() if key not in behind})
 

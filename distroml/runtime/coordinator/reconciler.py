@@ -5,10 +5,10 @@ commands to the log and performs effects. All of it is level-triggered: a decisi
 the next turn, and one that took effect is not repeated, because the state says so. A decision names the generation
 that it is about, and the state machine refuses it if another one was formed meanwhile.
 
-The story of a job is the ``_HANDLERS`` table: one function per status. The parts live beside this module:
-``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed), ``failing`` (what follows),
-``checkpoint_progress`` (which checkpoints are whole), ``completion`` (how a run ends), ``forming`` (the next generation),
-``scheduler`` (who runs where).
+A job's life cycle is the ``_HANDLERS`` table: one function per status. The parts live beside this
+module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed),
+``failing`` (what follows), ``checkpoint_progress`` (which checkpoints are whole), ``completion``
+(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs where).
 """
 
 from __future__ import annotations
@@ -198,14 +198,16 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
     if any(isinstance(one.action, FailGeneration | FinishRun) for one in ongoing):
         return ongoing
     saving = checkpoint_decisions(turn, work, at)
-    # While its ranks change over, the outgoing generation can still be spoken of before the next one is marked.
+    # During a planned change, the outgoing generation's checkpoint decisions must come before the
+    # next one is marked.
     return saving + ongoing if job.outgoing else ongoing + saving
 
 
 def _still_written(
     turn: Turn, work: Running, at: Progress, failing: list[Decision]
 ) -> list[Decision]:
-    """What a generation that fails now had whole; nothing where its run has failed with it."""
+    """Writes for a failing generation's complete checkpoints; none if the whole run fails
+    with it."""
     recovers = bool(failing) and isinstance(failing[-1].action, FailGeneration)
     return write_decisions(turn, work, at.whole) if recovers else []
 
@@ -213,10 +215,11 @@ def _still_written(
 def _ended(
     turn: Turn, run: Running, done: Running, outcomes: dict[int, WorkerOutcome]
 ) -> list[Decision]:
-    """What follows once all ranks of ``done`` have; nothing while their checkpoint is being committed."""
+    """The decisions once all ranks of ``done`` have ended; none while their checkpoint is being
+    committed."""
     at = progress(turn, done)
     stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
-    leaves = stopped and not run.job.is_to_end  # for another node
+    leaves = stopped and not run.job.is_to_end  # to move to another node
     if leaves and not done.generation.vacated:
         return fail_generation(turn, run, unasked_stop(turn, run), [])
     if leaves and not have_diverged(outcomes):
@@ -305,7 +308,7 @@ def _last(marks: Iterable[float | None]) -> float | None:
 
 
 def _steps_are_due(run: Running) -> bool:
-    """Whether the recovery's last phase can be told: each rank has completed a step since."""
+    """Whether the recovery's last phase can be recorded: each rank has completed a step since."""
     last = run.job.incidents[-1] if run.job.incidents else None
     return (
         last is not None
@@ -328,7 +331,7 @@ def _mark_stepped(run: Running) -> list[Decision]:
 
 
 def _resumed_at(run: Running) -> int | None:
-    """From where a script went on, as its first step shows."""
+    """The step that a script resumed from, inferred from its first step."""
     known = [fact.marks.resume_step for fact in run.ranks.values()]
     return min((step for step in known if step is not None), default=None)
 

@@ -1,9 +1,10 @@
 """What the leader passes on between learners, who have no links with each other.
 
-A rank on one learner needs the rendezvous keys of ranks on another, at once: a report with new keys is passed on to the
-learners that have ranks of the same generation, without the keys that were passed on before. Views of the cluster need
-the rest, now and then: a learner that reports is answered with the newest reports of all in one frame, its own among them,
-every ``PASS_ON_S``, and less often where they are many. The frame is made once for all that ask within ``DIGEST_AGE_S``.
+A rank on one learner needs the rendezvous keys of ranks on another, at once: a report with new keys
+is passed on to the learners that have ranks of the same generation, without the keys that were
+passed on before. Views of the cluster need the rest, now and then: a learner that reports is
+answered with the newest reports of all in one frame, its own among them, every ``PASS_ON_S``, and
+less often if there are many. The frame is made once for all that ask within ``DIGEST_AGE_S``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from distroml.reports import NodeReport, WorkerFact
 PASS_ON_S: Final = 2.0
 PASS_ON_MOST_S: Final = 10.0
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
-"""What all learners together are told of each other, as far as ``PASS_ON_MOST_S`` allows."""
+"""Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
 DIGEST_AGE_S: Final = 0.25
 MAX_DIGEST_BYTES: Final = 1024 * 1024
 """Reports in one frame; a larger one goes alone."""
@@ -35,7 +36,8 @@ class _Links(Protocol):
 
 
 class ReportRelay:
-    """`learners` tells who is one; `leads` whether this node is the one that relays."""
+    """Relays learners' reports. `learners` identifies them; `leads` says whether this node should
+    relay."""
 
     def __init__(
         self,
@@ -50,9 +52,10 @@ class ReportRelay:
         self._leads, self._monotonic = leads, monotonic
         self._newest: dict[str, bytes] = {}
         self._bytes = 0
-        """Of all newest reports."""
+        """Total size of the newest reports."""
         self._keys: dict[str, frozenset[tuple[str, int, str]]] = {}
-        """Those that were passed on of its present workers, by learner. Large reports have some at a time."""
+        """By learner, its current workers' keys that were already relayed. A large report carries
+        only some at a time."""
         self._told_s: dict[str, float] = {}
         """When each learner was told of the others."""
         self._checked_s = float("-inf")
@@ -85,7 +88,7 @@ class ReportRelay:
         return self._digests
 
     def _with_new_keys(self, report: NodeReport) -> dict[int, WorkerFact]:
-        """The facts that have keys which were not passed on, with these alone, by their place in the report."""
+        """The facts with keys not yet relayed, reduced to those keys, by position in the report."""
         if not any(fact.rendezvous for fact in report.workers):
             self._keys.pop(report.node, None)
             return {}
@@ -135,7 +138,7 @@ class ReportRelay:
         return min(max(PASS_ON_S, wanted_s), PASS_ON_MOST_S)
 
     def _forget_gone(self, now_s: float) -> None:
-        """Forget nodes that are no learners any more; at most every ``PASS_ON_S``."""
+        """Forget nodes that are no longer learners; at most every ``PASS_ON_S``."""
         if now_s - self._checked_s >= PASS_ON_S:
             self._checked_s = now_s
             self._forget([name for name in self._newest if not self._learners(name)])
@@ -159,7 +162,7 @@ def _nodes_of_generation(state: ClusterState, fact: WorkerFact) -> frozenset[str
 
 
 def _digests(bodies: Iterable[bytes]) -> Iterator[bytes]:
-    """Encoded lists of reports that are encoded already."""
+    """Pack already encoded reports into encoded lists."""
     part: list[bytes] = []
     size_bytes = 0
     for body in bodies:
@@ -173,5 +176,5 @@ def _digests(bodies: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _encoded_list(encoded: list[bytes]) -> bytes:
-    """MessagePack's ``array 32`` of what is MessagePack already: nothing is decoded to be passed on."""
+    """Wrap encoded items in a MessagePack ``array 32``, so that relaying decodes nothing."""
     return b"".join((_ARRAY_32.pack(0xDD, len(encoded)), *encoded))

@@ -20,10 +20,10 @@ from distroml.runtime.coordinator.worker_versions import free_slots, of_version
 
 
 class _Room:
-    """What is free while changes are decided, by the version of workers too.
+    """The free slots while changes are being decided, also by worker version.
 
-    Most jobs are where they should be, and most others find no free slot: with hundreds of them, none of these may look
-    through all nodes.
+    Most jobs are where they should be, and most others find no free slot: with hundreds of them,
+    neither case can afford to scan all nodes.
     """
 
     def __init__(self, hosts: Mapping[str, Host]) -> None:
@@ -32,11 +32,11 @@ class _Room:
         self._all_connect = not any(host.apart for host in hosts.values())
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
-        """Nodes whose workers understand those of ``members``, which have this version, and can connect with them."""
+        """The nodes that have this worker version and can connect with ``members``."""
         return in_company(of_version(self.hosts, version), (one.node for one in members))
 
     def is_beside(self, node: str, members: Sequence[Member], version: int | None) -> bool:
-        """Whether that is one of them."""
+        """Whether ``node`` is among those that ``beside`` returns."""
         host = self.hosts.get(node)
         if host is None or host.worker_protocol != version:
             return False
@@ -51,7 +51,7 @@ class _Room:
         return free_slots(self.beside(members, version).values()).get(version, 0)
 
     def take(self, members: Iterable[Member]) -> None:
-        """Have these hold their slots, which are free."""
+        """Mark these members' slots, which must be free, as taken."""
         for member in members:
             host = self.hosts[member.node]
             self.hosts[member.node] = replace(host, free=host.free - 1)
@@ -59,7 +59,8 @@ class _Room:
 
 
 def changes(turn: Turn) -> dict[str, Placement]:
-    """The jobs that are to change, with where they should be then; those with equal members change spares only."""
+    """The target placement of each job that should change. If its members are the same, only spares
+    change."""
     room = _Room(turn.schedule.left)
     jobs = [job for job in turn.active if _is_settled(turn, job)]
     jobs.sort(key=lambda job: (-job.spec.priority, job.submit_index))
@@ -80,7 +81,7 @@ def changes(turn: Turn) -> dict[str, Placement]:
 
 
 def _is_settled(turn: Turn, job: Job) -> bool:
-    """Whether all its ranks train on nodes that can be spoken with, and no change is under way."""
+    """Whether all its ranks train on nodes that are reachable, and no change is under way."""
     if job.spec.script is not None:
         return False  # no rank could hand its state to another: it starts again as a whole (``vacating``)
     generation = job.generation
@@ -105,7 +106,8 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     free = room.free(members, version)
     if not staying and free == 0:
         return None
-    # The last ones to know the state go only when others have it, and no more of them than can be spared.
+    # The last ranks that hold the state leave only once others have it, and only as many as can be
+    # spared.
     spared = len(staying) + min(len(going), free)
     held_back = max(0 if staying else 1, job.spec.resources.fewest - spared)
     staying, going = [*staying, *going[:held_back]], going[held_back:]

@@ -15,10 +15,11 @@ from distroml.spec import Checkpointing
 
 
 def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[int]:
-    """Steps of the checkpoints that the policy keeps: the newest, those of multiples, and the best.
+    """Steps of the checkpoints that the policy keeps: the newest, the periodic ones, and the best.
 
-    Of equally good ones the newer is better; one without the metric is never among the best. A corrupt one is kept
-    for as long as it would be among the newest: people may want to look at it, and it takes nobody's place.
+    The newer one wins a tie; one without the metric is never among the best. A corrupt one is kept
+    for as long as it would be among the newest: people may want to look at it, and it takes
+    nobody's place.
 
     Args:
         checkpoints: by step.
@@ -36,7 +37,7 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
         for one in checkpoints
         if one.status is CheckpointStatus.CORRUPT and one.step >= oldest
     }
-    # The state has room for so many; of too many multiples the oldest go first.
+    # The state holds only this many; if there are too many periodic ones, the oldest are dropped.
     return frozenset(sorted(newest | multiples | best | broken)[-MAX_CHECKPOINTS:])
 
 

@@ -1,8 +1,9 @@
 """For how long each run has lasted, by this node's own monotonic clock.
 
-The log says when a run first started, by the clock of whoever led then. Clocks of two nodes may be an hour apart, and
-one may be set while a run lasts. So each node, leader or not, notes for itself when it sees a run start. Only a node that
-came later has to believe the clocks, and does so once: what becomes of them afterwards changes nothing.
+The log says when a run first started, by the clock of whoever led then. Clocks of two nodes may be
+an hour apart, and one may be set while a run lasts. So each node, leader or not, notes for itself
+when it sees a run start. Only a node that missed the start has to trust the wall clocks, and only
+once: later adjustments have no effect.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from distroml.model import Event, Job, JobStatus
 from distroml.runtime.coordinator.facts import Now
 
 MAX_NOTED = 100_000
-"""Runs whose start is remembered; the oldest goes first, and is then judged by the clocks."""
+"""Limit on remembered starts; the oldest is evicted and falls back to the wall clocks."""
 
 
 class RunClocks:
@@ -23,9 +24,8 @@ class RunClocks:
         self._began_s: dict[str, float] = {}
 
     def note(self, events: Iterable[Event], now_s: float) -> None:
-        """Take note of an entry that was just applied, unless it is applied again after a restart, which says nothing of
-        the present.
-        """
+        """Record an entry that was just applied, unless it is an old one replayed after a
+        restart."""
         for event in events:
             if event.job_id is None or event.type not in ("state", "removed"):
                 continue
@@ -36,7 +36,8 @@ class RunClocks:
                 self._began_s.pop(event.job_id, None)
 
     def began_s(self, job: Job, now: Now) -> float:
-        """When the run of a job began. Where this node did not see it, the wall clocks tell."""
+        """When a job's run began; derived from the wall clocks if this node did not see it
+        start."""
         known = self._began_s.get(job.job_id)
         if known is not None:
             return known

@@ -1,16 +1,16 @@
-"""Who runs where: strict FIFO with priority, whole gangs, spread over the nodes; who has a slot keeps it.
+"""Gang scheduling: strict FIFO within priorities, spread over the nodes, without preemption.
 
-Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node
-that may get work. Jobs are taken in order of priority, then those recovering from a failure, then by submission.
-The first one that does not fit stops the line: nothing behind it may take the slots it waits for, else a large job
-would starve. A job larger than the cluster stands aside, since waiting for it would block everyone for nothing. While the
-cluster is upgraded, a gang fits only where nodes with workers of one version have room for it, and always only where the
-nodes reach each other.
+Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host``
+per node that may get work. Jobs are taken in order of priority, then those recovering from a
+failure, then by submission. The first one that does not fit blocks the queue: nothing behind it may
+take the slots it waits for, else a large job would starve. A job larger than the cluster is
+skipped, since waiting for it would block everyone for nothing. A gang's nodes must all reach each
+other and, during an upgrade, have the same worker version.
 
-An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is free. Survivors
-of a failed generation keep their nodes, and their ranks as far as there are so many: they have the state. Their
-slots, like those of spares, count as free: the order of the queue protects them, and agents make room where it
-gave a slot to somebody else.
+An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is
+free. Survivors of a failed generation keep their nodes, and their ranks if these still exist: they
+have the state. Their slots, like those of spares, count as free: the order of the queue protects
+them, and agents evict them if the slot goes to another job.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class Host(Struct, frozen=True, kw_only=True):
     ready: bool = True
     """False while its forkserver is not warm: a start there takes seconds."""
     closed: bool = False
-    """True while it is drained: who is there may stay, nobody else may come."""
+    """True while it is drained: existing workers may stay, but no new ones are placed."""
     worker_protocol: int = FIRST_PROTOCOL
     """Version of its workers."""
     apart: tuple[str, ...] = ()
-    """Nodes with whose ranks its own cannot connect (``reports.Reach``)."""
+    """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -57,7 +57,8 @@ class Request(Struct, frozen=True, kw_only=True):
     """0: as many as ``workers``."""
     spares: int = 0
     nodes: int | None = None
-    """How many it takes where they suffice; None: all. Scripts that were written for one host expect one disk."""
+    """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
+    for one host expect one disk."""
     recovering: bool = False
     survivors: tuple[Member, ...] = ()
     """Processes that it has, with the ranks they had."""
@@ -88,7 +89,7 @@ class Schedule(Struct, frozen=True, kw_only=True):
     left: dict[str, Host] = {}
     """What is free after that, for running jobs to grow into."""
     blocked: bool = False
-    """True where a job waits for slots: nobody grows into them."""
+    """True if a job is waiting for slots, in which case running jobs may not grow into them."""
 
 
 def schedule(
@@ -100,8 +101,9 @@ def schedule(
 ) -> Schedule:
     """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
 
-    ``returning_slots`` are slots of nodes lost a moment ago. Nothing is placed on them, but a job that fits
-    only with them keeps its place in the line. ``unfit`` says of nodes why they offer none.
+    ``returning_slots`` are slots of nodes lost a moment ago. Nothing is placed on them, but a job
+    that fits only with them keeps its place in the line. ``unfit`` gives the reason for each node
+    that offers none.
     """
     left = {host.node: host for host in hosts}
     total = sum(host.slots for host in left.values() if not host.closed)
@@ -148,12 +150,13 @@ def _place_alike(
 ) -> Placement | None:
     """Where the ranks of one job go if all workers must have the same version, and their nodes be in one of the ``groups``.
 
-    With several, that is where most survivors stay, then where most ranks have room, then the newest one.
+    Prefer the placement that keeps the most survivors, then the one with the most ranks, then the
+    newest version.
     """
     found = (
         place(request, [host for host in alike if host.node in group])
         for alike in by_version(hosts).values()
-        for group in reversed(groups)  # the largest is left to those who need it
+        for group in reversed(groups)  # save the largest for jobs that need it
     )
     return max(
         (placement for placement in found if placement is not None),
@@ -190,9 +193,9 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
 def resize(
     kept: Sequence[Member], size: int, hosts: Iterable[Host], prepared: Iterable[str] = ()
 ) -> Placement:
-    """``size`` ranks: those of ``kept``, whose slots are not among what is free, and newcomers beside them.
+    """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
 
-    There must be as many slots.
+    There must be enough slots.
     """
     own = [one.node for one in kept]
     with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
@@ -213,7 +216,7 @@ def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tup
 
 
 def without(hosts: Mapping[str, Host], members: Iterable[Member]) -> dict[str, Host]:
-    """The hosts once these have their slots."""
+    """The hosts with these members' slots subtracted."""
     left = dict(hosts)
     for member in members:
         host = left[member.node]
@@ -233,7 +236,8 @@ def locally_ranked(members: Iterable[Member]) -> tuple[Member, ...]:
 
 
 def side_by_side(placement: Placement) -> Placement:
-    """The same places with ranks that follow each other on each node, as scripts expect them. No rank has a state there."""
+    """Renumber the ranks to be consecutive on each node, as scripts expect. Script ranks hold no
+    state."""
     first: dict[str, int] = {}
     for member in placement.members:
         first.setdefault(member.node, member.rank)
@@ -279,7 +283,7 @@ def leftover_workers(
     exists or not; survivors and spares make room where it is needed.
 
     Args:
-        places: as of ``assigned_places``.
+        places: see ``assigned_places``.
     """
     return sum(
         1
@@ -317,7 +321,8 @@ def is_alive(fact: WorkerFact) -> bool:
 
 
 def may_go_on(fact: WorkerFact, node: str, job: Job) -> bool:
-    """Whether a process on ``node`` can be a rank of the job's next generation: it lives, and no failure was its own."""
+    """Whether a process on ``node`` can be a rank of the job's next generation: it is alive and did
+    not cause a failure."""
     sound = is_alive(fact) and fact.failure is None and fact.outcome is None
     return sound and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
 
@@ -339,7 +344,7 @@ def _belongs(
         return False
     if (report.node, fact.rank) in places.get(job.job_id, ()):
         numbers = {one.number for one in (job.generation, job.outgoing) if one is not None}
-        # A survivor that its agent has yet to tell of its next generation is that rank already.
+        # A survivor already counts as its next rank, even before its agent has told it.
         return fact.generation in numbers or may_go_on(fact, report.node, job)
     return False
 
@@ -361,7 +366,7 @@ def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
 
 
 def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
-    """Slots on ``hosts`` beside those of ``kept``."""
+    """Slots on ``hosts`` other than those of ``kept``."""
     nodes = [one.node for one in kept]
     return sum(host.free - nodes.count(host.node) for host in hosts)
 
@@ -369,7 +374,8 @@ def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
 def _fewest_hosts(
     wanted: int, least: int, hosts: Sequence[Host], kept: Sequence[Member]
 ) -> list[Host]:
-    """As few as have room for ``wanted`` newcomers, and ``least`` at least: those with ranks first, then those with most room."""
+    """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
+    then the emptiest."""
     used = {one.node for one in kept}
     chosen: list[Host] = []
     for host in sorted(hosts, key=lambda one: (one.node not in used, -one.free, one.node)):
@@ -415,7 +421,8 @@ def _deal(
 def _numbered(
     kept: Sequence[Member], counts: Mapping[str, int], hosts: Mapping[str, Host], size: int
 ) -> Placement:
-    """Ranks 0 to ``size`` - 1: survivors keep theirs where it is among them, the others fill the gaps."""
+    """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
+    gaps."""
     placed: dict[int, str] = {}
     renumbered: list[str] = []
     for one in kept:

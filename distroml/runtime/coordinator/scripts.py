@@ -1,4 +1,4 @@
-"""What is judged differently where the ranks run a script: its failures and its end. Pure."""
+"""The rules that differ for script jobs: their failures and their end. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LEFT_EARLY = (
 
 
 def explained(run: Running, verdict: Blame) -> Blame:
-    """Where ranks only missed their peers after one had ended as if all was well, that one is to blame."""
+    """If ranks failed only because a peer exited early with success, blame that peer."""
     done = sorted(
         rank
         for rank, fact in run.ranks.items()
@@ -51,9 +51,9 @@ def explained(run: Running, verdict: Blame) -> Blame:
 
 
 def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
-    """Why no retry can help, where an exit code shows that; None where one may.
+    """Why no retry can help, if the exit code shows that; otherwise None.
 
-    A rank may leave early once because it was sent SIGTERM, which many scripts answer so.
+    One early exit is tolerated, because many scripts respond to SIGTERM that way.
     """
     job, cause = run.job, verdict.cause
     before = job.incidents[-1] if job.incidents else None
@@ -64,7 +64,7 @@ def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
 
 
 def completed_text(outcomes: Mapping[int, WorkerOutcome]) -> str:
-    """How a script has ended that exited with code 0 on all ranks."""
+    """Describe the end of a script that exited with code 0 on all ranks."""
     count, step = len(outcomes), outcomes[min(outcomes)].step
     told = "its script has ended"
     told += f" on all {count} workers" if count > 1 else ""

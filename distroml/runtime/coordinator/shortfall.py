@@ -1,6 +1,6 @@
 """What a job that waits for slots is told: how many it needs, where some are free, and what would help.
 
-Pure; used by ``scheduler``. The text is for people, and short also where there are hundreds of nodes.
+Pure; used by ``scheduler``. The text is for people, and stays short even with hundreds of nodes.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def absent(unfit: Sequence[str]) -> str:
 
 
 def remedy(least: int) -> str:
-    """For a job that no wait will help while the cluster is as it is."""
+    """Advice for a job that can never fit the current cluster."""
     return "start more nodes" + (", or set resources.min_workers" if least > 1 else "")
 
 

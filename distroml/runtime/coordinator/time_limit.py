@@ -1,9 +1,10 @@
 """The time limit of a run: its ranks save their state at a step boundary and end, and the job is COMPLETED.
 
-Pure; used by ``reconciler``. ``LimitRun`` puts into the log that the time is over, and the agents then tell the
-ranks what they tell them for a stop. A failure meanwhile is recovered from as ever: the next generation is formed from
-what survivors have, is told the same and ends without a further step. So is one after which a stop was asked for. That
-is bounded: a run that gets no slots, or otherwise cannot save its state, ends and keeps the checkpoints that it has.
+Pure; used by ``reconciler``. ``LimitRun`` puts into the log that the time is over, and the agents
+then tell the ranks what they tell them for a stop. A failure meanwhile is recovered from as usual:
+the next generation is formed from what survivors have, is told the same and ends without a further
+step. The same applies if a stop is requested after a failure. That is bounded: a run that gets no
+slots, or otherwise cannot save its state, ends and keeps the checkpoints that it has.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def reach_limit(turn: Turn, job: Job) -> list[Decision]:
 
 
 def end_overdue(turn: Turn, job: Job) -> list[Decision]:
-    """End a run that is to save its state and cannot; nothing while it still may."""
+    """End a run that has failed to save its state in time; nothing while it still can."""
     if not job.is_to_end or job.status not in LIMITABLE:
         return []
     why = _too_late(turn, job) or _without_slots(turn, job)
@@ -51,7 +52,7 @@ def end_overdue(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _over_s(turn: Turn, job: Job) -> float | None:
-    """How long ago the time of a run was over; None where that is not why it ends."""
+    """How long ago the run's time limit expired; None if that is not why it is ending."""
     if not job.limited or job.spec.time_limit_s is None:
         return None
     return lasted_s(job, turn.facts, turn.now) - job.spec.time_limit_s
@@ -62,7 +63,7 @@ def _too_late(turn: Turn, job: Job) -> str:
     if over_s is None or over_s < turn.settings.stop_deadline_s:
         return ""
     if any(fact.outcome is not None for fact in at_work(job, turn.facts).ranks.values()):
-        return ""  # what is left is a commit, whose own patience is bounded
+        return ""  # only a commit remains, which has its own time limit
     return f"its workers did not end within {over_s:.0f} s"
 
 

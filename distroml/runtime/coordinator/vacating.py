@@ -1,10 +1,12 @@
-"""Moves ranks away from their nodes where no other rank has their state: they save it, and the run goes on elsewhere.
+"""Moves ranks away from their nodes when no other rank has their state: they save it, and the run
+resumes elsewhere.
 
-Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for which some rank has
-to stay. None does where a run of one rank is drained, or all its nodes shut down at once; and none could where only nodes
-with workers of another version have room. Then ``VacateGeneration`` has the ranks stop at a step boundary and save a
-checkpoint there. Once that is committed, the generation ends, and the next one begins with it as soon as there is room.
-Whoever dies meanwhile, the log knows which checkpoint is whole.
+Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
+which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
+at once; and none can if only nodes with workers of another version have room. Then
+``VacateGeneration`` has the ranks stop at a step boundary and save a checkpoint there. Once that is
+committed, the generation ends, and the next one begins with it as soon as there is room. Whoever
+dies meanwhile, the log knows which checkpoint is whole.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     own = turn.survey.worker_protocol(members)
     if own is None or free.pop(own, 0) > 0:
         return False
-    # A node that stops amid an upgrade comes back with other workers, and then nobody could take the state over.
+    # A node that stops during an upgrade returns with another worker version, which could not take
+    # over the state.
     stops = any(view is not None and view.leaving for view in views)
     if stops and turn.survey.has_other_workers(own):
         return True

@@ -1,12 +1,13 @@
 """Keeps workers of different versions apart while a cluster is upgraded: a generation has those of one version only.
 
-Pure. Each node reports the version of its workers (``control.protocol``). ``scheduler`` places a gang on nodes of one
-version, ``resizing`` gives a run at work newcomers of its own, and ``vacating`` has it save a checkpoint where it can only
-go on with another one.
+Pure. Each node reports the version of its workers (``control.protocol``). ``scheduler`` places a
+gang on nodes of one version, ``resizing`` gives a running job only newcomers of its own version,
+and ``vacating`` has it save a checkpoint if it can only continue with another one.
 
-Leaders of the first version know nothing of this. Reports keep them from mixing: as long as there are such nodes with slots,
-upgraded ones say that their own are taken, by workers that are no job's. Leaders that know better leave these out.
-A node that cannot start workers says the same, since leaders of earlier versions do not know of ``NodeReport.unfit``.
+First-version leaders know nothing of this. To keep them from mixing versions, upgraded nodes report
+their slots as taken by placeholder workers for as long as first-version nodes with slots exist.
+Newer leaders ignore the placeholders. A node that cannot start workers does the same, since older
+leaders do not know ``NodeReport.unfit``.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
     from distroml.runtime.coordinator.scheduler import Host
 
 RESERVED: Final = "slots-of-upgraded-nodes"
-"""Stands where a report has the id of a job."""
+"""The job id of placeholder workers in a report."""
 UNFIT: Final = "no-worker-can-start"
-"""The same; the second version leaves ``RESERVED`` out, and this one it counts."""
+"""The same for unfit nodes; second-version leaders ignore ``RESERVED`` but count this one."""
 
 
 def by_version(hosts: Iterable[Host]) -> dict[int, list[Host]]:
@@ -48,7 +49,7 @@ def free_slots(hosts: Iterable[Host]) -> dict[int, int]:
 
 
 def shortage(wanted: int, hosts: Iterable[Host]) -> str:
-    """Why a job does not start although ``wanted`` slots are free; empty where they are not."""
+    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
     free = free_slots(hosts)
     if len(free) < 2 or sum(free.values()) < wanted:
         return ""
@@ -76,7 +77,8 @@ def _is_first(report: NodeReport | None) -> bool:
 
 
 def for_others(report: NodeReport, *, upgrading: bool) -> NodeReport:
-    """The report as it is sent: leaders of earlier versions are to see no free slot where none can be used.
+    """The report as it is sent, with placeholders so that older leaders do not see unusable slots
+    as free.
 
     Args:
         upgrading: as ``must_reserve`` says.
