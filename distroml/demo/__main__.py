@@ -85,7 +85,7 @@ class Screen:
 
 
 async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Screen) -> str:
-    """Run the story while it goes on; returns what went wrong, empty if nothing did."""
+    """Run the story for as long as it makes progress; return what went wrong, or empty."""
     deadline = asyncio.timeout(STANDSTILL_S)
     story = Story(cluster, mark, facts, screen.say, screen.watch, Patience(deadline))
     task = asyncio.current_task()

@@ -1,7 +1,7 @@
 """Makes sure that nothing of the demo outlives it: its processes are recognised by a mark in their environment.
 
-Run as a program it is the sentry: it waits until its standard input ends, as it does with the demo's life however
-that ends, and then kills whatever still carries the mark.
+Run as a program it is the sentry: it waits until its standard input closes, which happens however
+the demo ends, and then kills whatever still carries the mark.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Mark:
         return {VARIABLE: self._value}
 
     def on(self, pid: int) -> bool:
-        """Whether a running process carries the mark; true where that cannot be told."""
+        """Whether a running process carries the mark; true if that cannot be determined."""
         if not _can_tell():
             return True
         wanted = f"{VARIABLE}={self._value}".encode()
@@ -51,7 +51,7 @@ class Mark:
         return [pid for pid in pids if pid != os.getpid() and self.on(pid) and kill(pid)]
 
     def post_sentry(self) -> None:
-        """From now on a process of its own kills what is left, should this one not live to do it."""
+        """Start a separate process that kills the leftovers if this one dies first."""
         self._sentry = subprocess.Popen(
             [sys.executable, "-m", "distroml.demo.leftovers", self._value],
             stdin=subprocess.PIPE,
@@ -59,7 +59,7 @@ class Mark:
         )
 
     def dismiss_sentry(self) -> None:
-        """The sentry looks a last time and ends."""
+        """Let the sentry make a last sweep and exit."""
         sentry, self._sentry = self._sentry, None
         if sentry is not None and sentry.stdin is not None:
             sentry.stdin.close()
@@ -67,7 +67,7 @@ class Mark:
 
 
 def kill(pid: int) -> bool:
-    """SIGKILL a process; false where it is gone already."""
+    """SIGKILL a process; false if it is gone already."""
     try:
         os.kill(pid, signal.SIGKILL)
     except ProcessLookupError:

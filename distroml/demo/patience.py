@@ -1,4 +1,4 @@
-"""How long the demo waits: a machine may be slow, but something new has to come about."""
+"""How long the demo waits: a machine may be slow, but it must make progress."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ class Deadline(Protocol):
 
 
 class Patience:
-    """Moves a deadline on with each part of the story that begins and each step that nobody had reached before.
+    """Extends a deadline whenever a new part of the story begins or the job reaches a new highest
+    step.
 
-    There are so many of both and no more: a job that starts again and again at the same step comes to its end too.
+    Both are finite, so a job that keeps restarting at the same step times out too.
     """
 
     def __init__(self, deadline: Deadline) -> None:

@@ -134,7 +134,7 @@ def _caused_by_leader(facts: Facts) -> Json | None:
 
 
 def _manifest_is_whole(copies: Copies, checkpoint: Json) -> bool:
-    """Whether some node has it, and each that does has it whole."""
+    """Whether at least one node has the manifest, and every copy is intact."""
     files = copies(f"{checkpoint['directory']}/{checkpoint['manifest']}")
     try:
         hashes = {_sha256(file) for file in files}

@@ -1,4 +1,4 @@
-"""What happens in the demo, in order; every wait has a name, and ends when nothing new comes about."""
+"""What happens in the demo, in order; every wait has a name, and times out without progress."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ POLL_S = 0.1
 CALL_TIMEOUT_S = 10.0
 WORKER_FAULT_AT = 0.2
 LEADER_FAULT_AT = 0.45
-"""Shares of all steps after which the faults come."""
+"""Fractions of the total steps after which the faults are injected."""
 
 Say = Callable[[str], None]
 
@@ -60,7 +60,7 @@ class Story:
         facts: filled in on the way, so that a failure leaves what was known.
         say: shows one line to the person who watches.
         watch: is given the job's progress when there is one, and draws it from then on.
-        patience: is told what is new.
+        patience: is notified of progress.
     """
 
     def __init__(
@@ -86,7 +86,8 @@ class Story:
         """Start to finish.
 
         Raises:
-            DemoFailed: something did not come about; TimeoutError is the caller's, ``awaited`` says for what.
+            DemoFailed: an expected event did not happen. The caller handles timeouts; ``awaited``
+                names the wait.
         """
         begun = time.monotonic()
         async with self._cluster, self._client:
@@ -130,7 +131,7 @@ class Story:
         await self._reach(WORKER_FAULT_AT, progress, saved_after=0)
         leader = await self._leader()
         job = await self._client.job(progress.job["job_id"])
-        # not the leader's: the two faults shall have nothing in common
+        # Not on the leader, so that the two faults are independent.
         victim = next(
             (w for w in reversed(job["workers"]) if w["pid"] and w["node"] != leader), None
         )
@@ -274,8 +275,8 @@ class Story:
 def spec(steps: int, seed: int) -> Json:
     """The demo's job: a small convolutional network on real handwritten digits, trained as people do it.
 
-    BatchNorm, samples augmented at random, bfloat16 and gradients that are added up over parts of a batch: a failure must
-    not change what comes of any of them.
+    BatchNorm, samples augmented at random, bfloat16 and gradient accumulation: a failure must not
+    change the result of any of them.
     """
     return {
         "name": "digits-demo",

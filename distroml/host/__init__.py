@@ -1,1 +1,2 @@
-"""What the machine, or the container, allows a node: processors, memory, open files, and children to look after."""
+"""What the machine, or the container, allows a node: processors, memory, open files, and children
+to reap."""

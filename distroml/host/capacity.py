@@ -24,17 +24,17 @@ class Capacity(Struct, frozen=True, kw_only=True):
     """What may be used here."""
 
     processors: frozenset[int]
-    """Those on which this process may run."""
+    """The processors on which this process may run."""
     quota: Quota | None
     """The smallest one that applies; None where none does."""
     memory_bytes: int
     """0 where it is not known."""
     memory_group: Path | None
-    """The control group with the smallest limit; None where the machine's memory is what limits."""
+    """The control group with the smallest limit; None if the machine's memory is the limit."""
 
     @property
     def cpus(self) -> float:
-        """Processors' worth of time."""
+        """Available CPU time, as a number of processors."""
         have = float(len(self.processors))
         return min(have, self.quota.processors) if self.quota else have
 
@@ -48,7 +48,7 @@ def capacity(root: Path = Path("/")) -> Capacity:
     """Read what the scheduler and the control groups allow now.
 
     Args:
-        root: where the file system begins; another one in tests.
+        root: the file system root; overridden in tests.
     """
     limits = _memory_limits(groups_of("memory", root))
     machine_bytes = meminfo(root).get("MemTotal", 0)
@@ -70,7 +70,7 @@ def _processors() -> frozenset[int]:
 
 
 def _quotas(groups: Groups) -> list[Quota]:
-    """Those of all groups that have one: ``max`` and negative numbers mean none."""
+    """The quotas of all groups that have one: ``max`` and negative numbers mean none."""
     quotas = []
     for group, text in groups.read("cpu.max" if groups.version == 2 else "cpu.cfs_quota_us"):
         quota_us, _, period_us = text.partition(" ")

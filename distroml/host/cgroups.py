@@ -1,6 +1,7 @@
 """The control groups that limit this process, of either version, as the kernel shows them (cgroups(7)).
 
-A limit of any group above counts as well, as far up as can be seen from here: a container sees its own part only.
+Limits of ancestor groups apply too, as far up as they are visible: a container sees only its own
+subtree.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ class Mount(Struct, frozen=True):
 
     at: PurePosixPath
     shown: PurePosixPath
-    """The group that is seen there."""
+    """The group that appears at the mount point."""
     controllers: frozenset[str]
-    """Of version 1; empty for version 2, which has all in one hierarchy."""
+    """The controllers of a version 1 hierarchy; empty for version 2, which has all in one
+    hierarchy."""
 
 
 class Groups(Struct, frozen=True):
@@ -41,10 +43,11 @@ class Groups(Struct, frozen=True):
 
 
 def groups_of(controller: str, root: Path = Path("/")) -> Groups:
-    """Where a controller, such as ``memory``, has this process. A host may have some in version 1, others in version 2.
+    """This process's groups for a controller such as ``memory``. A host may have some in version 1,
+    others in version 2.
 
     Args:
-        root: where the file system begins; another one in tests.
+        root: the file system root; overridden in tests.
     """
     mounts = mounts_in(read_text(root / "proc/self/mountinfo"))
     for line in read_text(root / "proc/self/cgroup").splitlines():
@@ -85,12 +88,13 @@ def _directories(root: Path, mounts: list[Mount], path: str) -> tuple[Path, ...]
         if own.is_relative_to(mount.shown) and ".." not in own.parts:
             top, below = root / mount.at.relative_to(_ENTIRE), own.relative_to(mount.shown)
             return tuple(top / part for part in (below, *below.parents))
-    # It is told from outside of what can be seen here, as in a container that was given the host's view of itself.
+    # The group's path lies outside the visible hierarchy, as in a container that sees the host's
+    # cgroup paths.
     return tuple(root / mount.at.relative_to(_ENTIRE) for mount in mounts[:1])
 
 
 def read_text(path: Path) -> str:
-    """A small file of the kernel's; empty where there is none, or it cannot be read."""
+    """Read a small kernel file; empty if it is missing or unreadable."""
     try:
         return path.read_text().strip()
     except (OSError, UnicodeDecodeError):

@@ -1,6 +1,7 @@
-"""Open files, connections among them: as many as the host allows, and calm where there can be no more.
+"""The limit on open files and sockets: raising it, and degrading gracefully when it is reached.
 
-Programs begin with a low limit, because old ones cannot deal with high numbers of files; whoever can raises it.
+The default soft limit is low because old programs cannot handle high descriptor numbers; others are
+expected to raise it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import sys
 from typing import Any
 
 INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-"""With what this process was started. Workers get it back: the user's code may be one of those old programs."""
+"""The limit that this process started with. Workers get it back: the user's code may be one of
+those old programs."""
 TELL_AGAIN_S = 60.0
 _EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
@@ -30,7 +32,7 @@ def limit() -> int:
 
 
 def raise_limit() -> None:
-    """Take all that may be had without asking anybody."""
+    """Raise the soft limit as far as is possible without privileges."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     set_limit(most)
 
@@ -38,15 +40,16 @@ def raise_limit() -> None:
 def set_limit(files: int) -> None:
     """Change the limit of this process as far as that is allowed; what it starts inherits it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):  # macOS: less than it says
+    with contextlib.suppress(ValueError, OSError):  # macOS allows less than it reports
         resource.setrlimit(resource.RLIMIT_NOFILE, (files, most))
 
 
 class Doorkeeper:
-    """Handler for the errors of an event loop that turns connections away where no file can be opened any more.
+    """An event loop exception handler that rejects connections when file descriptors run out.
 
-    By itself asyncio leaves them waiting, tries again up to 1,024 times in a row for each listener, and logs each time. One
-    file is kept in reserve: it is given up to take a connection, and hang up.
+    By itself asyncio leaves them waiting, tries again up to 1,024 times in a row for each listener,
+    and logs each time. One descriptor is kept in reserve and released to accept and close a
+    connection.
     """
 
     def __init__(self) -> None:
@@ -56,13 +59,14 @@ class Doorkeeper:
         self._told_s: float | None = None
 
     def handle(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """As ``loop.set_exception_handler`` wants it."""
+        """The callback for ``loop.set_exception_handler``."""
         error, listener = context.get("exception"), context.get("socket")
         if listener is None or not isinstance(error, OSError) or error.errno not in _EXHAUSTED:
             loop.default_exception_handler(context)
             return
         if listener.family != socket.AF_UNIX and not self._turn_away(listener.fileno()):
-            # Nobody waits any more. The reserve stays free until asyncio has seen that too, and ceases to try.
+            # The backlog is empty. Keep the reserve free until asyncio has seen that too and stops
+            # retrying.
             loop.call_soon(self._refill)
             return
         now_s = loop.time()

@@ -1,6 +1,6 @@
-"""The duty of the first process of a container: to take note of the end of processes whose parents have ended before.
+"""Reaps orphaned processes, which is the job of a container's PID 1.
 
-Nobody else does, and without it they stay in the table of processes for ever.
+No other process does, so they would remain zombies forever.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import os
 from pathlib import Path
 
 SWEEP_S = 1.0
-"""A child that has ended, and that nobody has waited for until the second sweep, is an orphan: what this process has
-started itself is waited for at once."""
+"""Time between sweeps. A zombie that is still there at the second sweep is an orphan, because this
+process reaps its own children at once."""
 
 
 def is_first_process() -> bool:
-    """Whether orphans come to this process."""
+    """Whether orphans are reparented to this process."""
     return os.getpid() == 1
 
 
 async def reap_orphans() -> None:
-    """Until it is cancelled."""
+    """Reap orphans until cancelled."""
     seen: set[int] = set()
     while True:
         await asyncio.sleep(SWEEP_S)
@@ -38,7 +38,7 @@ def sweep(seen: set[int]) -> set[int]:
 
 
 def ended_children() -> set[int]:
-    """Children of this process that have ended, and whose end nobody has taken note of."""
+    """This process's zombie children."""
     try:
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return set()

@@ -1,4 +1,4 @@
-"""How much of what a node may use is in use, by whomever: processor time and memory."""
+"""How much of a node's CPU time and memory is in use, by any process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Use(Struct, frozen=True):
     """What is in use."""
 
     cpu_percent: float = 0.0
-    """Of the processor time that this node may have, since it was measured last."""
+    """Share of the node's allowed CPU time that was used since the last measurement."""
     memory_bytes: int = 0
 
 
@@ -31,8 +31,8 @@ class Usage:
     """Measures at most once in ``MEASURE_S``; in between, the last measurement is the answer.
 
     Args:
-        root: where the file system begins; another one in tests.
-        monotonic: seconds of a clock that only goes forward.
+        root: the file system root; overridden in tests.
+        monotonic: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -64,9 +64,10 @@ class Usage:
 
 
 def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
-    """What counts the seconds of processor time that were used of those that this node may have.
+    """A function that returns the CPU seconds used so far out of this node's allowance.
 
-    Under a quota that is the time of the group which has it; otherwise all that runs on the same processors.
+    Under a quota that is the usage of the group with the quota; otherwise that of everything on the
+    same processors.
     """
     if capacity.quota is None:
         return lambda: processors_s(read_text(root / "proc/stat"), capacity.processors)
@@ -81,7 +82,7 @@ def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
 
 
 def processors_s(stat: str, processors: frozenset[int]) -> float:
-    """Seconds that some processors have worked since the machine started, of the text of ``/proc/stat``."""
+    """Busy seconds of the given processors since boot, from the text of ``/proc/stat``."""
     ticks = 0
     for line in stat.splitlines():
         name, *columns = line.split()
@@ -91,7 +92,7 @@ def processors_s(stat: str, processors: frozenset[int]) -> float:
 
 
 def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
-    """Bytes that cannot be had at once: without files that are cached and have not been needed lately."""
+    """Bytes that cannot be reclaimed at once, which excludes the inactive file cache."""
     group = capacity.memory_group
     if group is None:
         memory = meminfo(root)
@@ -107,7 +108,7 @@ def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
 
 
 def _field(stat: str, name: str) -> int:
-    """A number of a file in which each line is a name and a number; 0 where it is not there."""
+    """A value from a file of name-number lines; 0 if it is missing."""
     for line in stat.splitlines():
         known, _, value = line.partition(" ")
         if known == name:

@@ -1,8 +1,8 @@
-"""One node: what it is made of (``composition``), how it comes into the cluster and leaves (``registration``), the
-process that it is (``process``) and how that ends (``endings``).
+"""One node: what it is made of (``composition``), how it joins and leaves the cluster
+(``registration``), its process (``process``) and how that ends (``endings``).
 
-What the API asks of a node is answered here too (``services``, ``history_view``, ``checkpoint_files``); how it is asked
-belongs to ``http``, what the node does for training to ``runtime``.
+The services behind the API are here too (``services``, ``history_view``, ``checkpoint_files``). The
+HTTP layer belongs to ``http``, and training to ``runtime``.
 """
 
 from distroml.node.process import main

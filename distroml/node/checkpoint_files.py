@@ -38,7 +38,8 @@ class CheckpointFiles:
 
     Args:
         spool: directory for exports under way; what an earlier process left there is removed.
-        bringer: replaces what is broken in the store ``local`` here by another node's copy; None: there is no other node.
+        bringer: replaces broken files in this node's ``local`` store with another node's copy;
+            None: there is no other node.
     """
 
     def __init__(self, stores: Stores, spool: Path, bringer: Bringer | None = None) -> None:
@@ -77,9 +78,9 @@ class CheckpointFiles:
     async def verify(
         self, checkpoint: Checkpoint, others: Collection[Checkpoint]
     ) -> list[FileCheck]:
-        """Every byte of a checkpoint compared; see ``examination.verify``.
+        """Verify every byte of a checkpoint; see ``examination.verify``.
 
-        What is broken is looked for on other nodes first, where they keep copies.
+        Broken files are first repaired from other nodes, if those keep copies.
         """
         store = self._stores.of(checkpoint.store)
 
@@ -111,7 +112,8 @@ class CheckpointFiles:
 
     @asynccontextmanager
     async def export(self, checkpoint: Checkpoint, *, everything: bool) -> AsyncIterator[Path]:
-        """One verified safetensors file, there for as long as the context; see ``plain_file``."""
+        """One verified safetensors file, which exists until the context exits; see
+        ``plain_file``."""
         store = self._stores.of(checkpoint.store)
         target = self._spool / f"{secrets.token_hex(8)}.safetensors"
 
@@ -143,7 +145,7 @@ class CheckpointFiles:
             target.unlink(missing_ok=True)
 
     def remove_leftovers(self) -> None:
-        """Remove what a process that died left of its exports."""
+        """Remove the export files that a dead process left behind."""
         for file in self._spool.glob("*.safetensors"):
             file.unlink(missing_ok=True)
 

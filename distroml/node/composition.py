@@ -65,11 +65,11 @@ from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.replicas.copies import Copies
 
 CONFIRM_TIMEOUT_S = 5.0
-"""How long the collector of garbage waits to learn that this node's state is up to date."""
+"""How long the garbage collector waits to learn that this node's state is up to date."""
 CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""
 CONVERGE_PAUSE_PARTS = 3.0
-"""Pause after a comparison in parts of its own duration."""
+"""Pause after a comparison, as a multiple of its duration."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -241,7 +241,7 @@ class Node:
         )
         self.files = CheckpointFiles(stores, config.data_dir / "exports", self.copies.bringer)
         self.collector = Collector(
-            Stores(config.store_dir, config.stores),  # of "local" what is here: each node its own
+            Stores(config.store_dir, config.stores),  # each node cleans its own "local" store
             state=lambda: self.replica.state,
             leads=lambda: self.raft.is_leader,
             confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
@@ -282,7 +282,7 @@ class Node:
     # --- life ---
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Serve until ``stop`` is set, then say farewell and end.
+        """Serve until ``stop`` is set, then leave the cluster and stop.
 
         Raises:
             Reincarnate: start again with a higher incarnation.
@@ -367,7 +367,7 @@ class Node:
             self.config.slots,
             self.config.data_dir,
         )
-        gc.freeze()  # what was imported never becomes garbage: it need not be looked at again and again
+        gc.freeze()  # imported objects never become garbage, so stop rescanning them
         tasks = (
             converge,
             self.reporter.task,
@@ -426,7 +426,7 @@ class Node:
         if superseded := self.registration.superseded():
             self._break(superseded)
         if self.registration.done and entry is None:
-            self.replicator.sweep()  # a snapshot came: its jobs may have been removed unseen
+            self.replicator.sweep()  # a snapshot may have removed jobs without events
         for event in events:
             if event.type == "removed" and event.job_id is not None:
                 self.replicator.forget(event.job_id)

@@ -1,4 +1,4 @@
-"""How a node's process ends where it cannot start, cannot go on, or does not stop in time."""
+"""How a node's process ends if it cannot start, cannot go on, or does not stop in time."""
 
 from __future__ import annotations
 
@@ -18,9 +18,11 @@ from distroml.node.registration import LEAVE_LIMIT_S
 from distroml.runtime.agent.identity import unusable
 
 STOP_LIMIT_S = 12.0
-"""A node that has left and not stopped by then (a disk that hangs) just goes: crashing at any time is safe."""
+"""A node that has left but not stopped by then (a hung disk) simply exits: crashing is
+always safe."""
 SHUTDOWN_LIMIT_S = LEAVE_LIMIT_S + STOP_LIMIT_S
-"""From the signal to the end of the process at the latest; who sets up an init system is told to wait longer."""
+"""Longest time from the signal to the process's exit; operators are told to let their init system
+wait longer."""
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, socket.EAI_NONAME)
 
@@ -28,7 +30,7 @@ _log = logging.getLogger("distroml.node")
 
 
 class NodeBroken(Exception):
-    """This process cannot do its duty any more; what is on disk is sound, so start it again."""
+    """This process cannot work any more; its data on disk is intact, so start it again."""
 
 
 def raise_for_dead(tasks: Iterable[asyncio.Task[None]]) -> None:
@@ -40,7 +42,7 @@ def raise_for_dead(tasks: Iterable[asyncio.Task[None]]) -> None:
 
 @contextlib.contextmanager
 def directory_errors(config: NodeConfig) -> Iterator[None]:
-    """An error of the disk as a ConfigError that names the data directory."""
+    """Turn a disk error into a ConfigError that names the data directory."""
     try:
         yield
     except OSError as error:
@@ -49,7 +51,7 @@ def directory_errors(config: NodeConfig) -> Iterator[None]:
 
 @contextlib.contextmanager
 def address_errors(field: str, address: Address | None) -> Iterator[None]:
-    """An error of the network as a ConfigError that names the setting."""
+    """Turn a network error into a ConfigError that names the setting."""
     try:
         yield
     except OSError as error:

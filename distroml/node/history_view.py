@@ -1,4 +1,4 @@
-"""The history of jobs in the words of the API: ``http.services`` over ``runtime.history``."""
+"""The history of jobs in the API's types: ``http.services`` over ``runtime.history``."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.history.subscriptions import Written
 
 RECORDS_PER_TURN = 32
-"""Read at once before others get their turn: about 1 ms, with a cursor each."""
+"""Records read before yielding to the event loop: about 1 ms, with a cursor each."""
 
 
 class HistoryView:
-    """The history of jobs in the words of the API.
+    """The history of jobs in the API's types.
 
     Args:
         caught_up: returns once this node has what others recorded of a job while it was away.

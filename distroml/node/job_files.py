@@ -18,7 +18,7 @@ class JobFiles:
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
         self._last: tuple[KeptFolder, Tree] | None = None
-        """Whoever downloads a directory asks for the same tree with each file."""
+        """Cached because a directory download asks for the same tree once per file."""
 
     async def tree(self, job: Job) -> Tree:
         if job.folder is None:

@@ -1,4 +1,5 @@
-"""The lines of a node's log: they repeat what users' code said, which neither steers a terminal nor feigns further lines."""
+"""Formats a node's log so that text from user code can neither control a terminal nor forge log
+lines."""
 
 from __future__ import annotations
 

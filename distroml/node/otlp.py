@@ -1,8 +1,9 @@
 """Incident traces on their way to an OpenTelemetry collector, by OTLP over HTTP; needs the extra ``tracing``.
 
-Only ``tracing`` imports this, once a user has asked for it. Spans wait in the SDK's bounded queue, from which its own
-thread sends them: the event loop never waits for a collector, and what the queue cannot hold is dropped and logged.
-All but the endpoint is what OpenTelemetry's own ``OTEL_*`` variables say.
+Only ``tracing`` imports this, once a user has asked for it. Spans wait in the SDK's bounded queue,
+from which its own thread sends them: the event loop never waits for a collector, and what the queue
+cannot hold is dropped and logged. Everything but the endpoint is configured by OpenTelemetry's own
+``OTEL_*`` variables.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class TraceExport:
 
     Args:
         endpoint: where spans are posted; None: as ``OTEL_EXPORTER_OTLP_*`` say.
-        resource: attributes of this node, over which ``OTEL_RESOURCE_ATTRIBUTES`` win.
+        resource: attributes of this node; ``OTEL_RESOURCE_ATTRIBUTES`` overrides them.
         exporter: in place of OTLP, for tests.
 
     Raises:
@@ -75,7 +76,7 @@ class TraceExport:
         root.end(_ns(trace.root.ended_at))
 
     async def close(self) -> None:
-        """Send what waits, for ``SHUTDOWN_S`` at most."""
+        """Flush queued spans, for ``SHUTDOWN_S`` at most."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
         def shut_down() -> None:

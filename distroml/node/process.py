@@ -1,4 +1,5 @@
-"""The process ``distroml-node``: settings, signals, the data directory, and one life of the node after another."""
+"""The process ``distroml-node``: settings, signals, the data directory, and the node's successive
+incarnations."""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ async def _serve(config: NodeConfig) -> None:
 
 
 def _leave_quietly(number: int, frame: object) -> NoReturn:
-    """A signal before anything was started."""
+    """Handle a signal that arrives before anything has started."""
     sys.exit(0)
 
 

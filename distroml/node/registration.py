@@ -1,4 +1,4 @@
-"""How a node comes into the cluster and leaves it: two commands in the log, and the waits around them."""
+"""How a node joins and leaves the cluster: two commands in the log, and the waits around them."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from distroml.model import NodeStatus
 from distroml.runtime.agent.assignment import ranks_here, saves_here
 
 FAREWELL_TIMEOUT_S = 2.0
-"""How long a node that stops tries to tell the cluster before it just goes."""
+"""How long a stopping node tries to notify the cluster before it exits anyway."""
 MOVE_TIMEOUT_S = 5.0
-"""How long a node that stops waits for its ranks to go on elsewhere, after a whole step."""
+"""How long a stopping node waits for its ranks to move elsewhere at a step boundary."""
 SAVE_TIMEOUT_S = 20.0
-"""How much longer it waits where ranks save their state first, since nobody else has it."""
+"""How much longer it waits if ranks save their state first, since nobody else has it."""
 LEAVE_MARGIN_S = 1.0
 LEAVE_LIMIT_S = MOVE_TIMEOUT_S + SAVE_TIMEOUT_S + 2 * FAREWELL_TIMEOUT_S + LEAVE_MARGIN_S
-"""``Registration.leave`` has returned by then: all its waits, and what lies between them."""
+"""Upper bound on ``Registration.leave``: all its waits, plus a margin."""
 REGISTER_TIMEOUT_S = 5.0
 REGISTER_PAUSE_S = 0.05
 """Between two attempts to register while there is no leader."""
@@ -98,8 +98,9 @@ class Registration:
     async def _is_fresh(self) -> bool:
         """Make sure that nobody has used this incarnation before.
 
-        A node whose data directory was lost counts from 1 again. Were it to go on under the names of its former
-        life, it would be given the outcomes of that life's proposals, and its reports would be taken for old ones.
+        A node whose data directory was lost counts from 1 again. If it reused an incarnation, it
+        would receive the outcomes of that incarnation's proposals, and its reports would be
+        considered stale.
         """
         await self._raft.read_index(REGISTER_TIMEOUT_S)
         if self._known_incarnation() >= self._incarnation:
@@ -126,10 +127,11 @@ class Registration:
         )
 
     async def leave(self) -> None:
-        """Wait until this node's ranks were moved, say goodbye, and see that none is left.
+        """Wait for this node's ranks to move, leave the cluster, and check that no rank remains.
 
-        The leader knows from the reports that this node stops. It moves its ranks where there is room, has
-        those save their state whose state nobody else has, and ends their generation at once otherwise.
+        The leader learns from the reports that this node is stopping. It moves the ranks if there
+        is room, has them save a checkpoint if no other rank has their state, and otherwise ends
+        their generation at once.
         """
         with contextlib.suppress(TimeoutError):
             await self._ranks_taken_away(MOVE_TIMEOUT_S)

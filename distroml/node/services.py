@@ -96,7 +96,8 @@ class NodeServices:
         return self._parts.replica.state
 
     async def state_digest(self) -> tuple[int, str]:
-        """Made in a thread, one at a time; asked again at the same index, the last one is the answer."""
+        """The state's digest, computed in a thread, one at a time, and cached for the same
+        index."""
         async with self._digesting:
             state = self.state()
             if self._digest[0] != state.index:
@@ -149,10 +150,11 @@ class NodeServices:
         return leader
 
     def caught_up(self) -> bool:
-        """True from the moment on that this node's registration was applied here: all that was acknowledged before
-        it started is then part of its state.
+        """True once this node's registration was applied here: all that was acknowledged before it
+        started is then part of its state.
 
-        That the state has this very incarnation says less: a node that lost its directory counts from 1 again.
+        Finding this incarnation in the state is not enough: a node that lost its directory counts
+        from 1 again.
         """
         return self._parts.proposer.registered
 

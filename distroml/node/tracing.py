@@ -26,7 +26,7 @@ EXTRA_HINT: Final = (
 def trace_recoveries(
     config: NodeConfig, incarnation: int, replica: Replica, environ: Mapping[str, str]
 ) -> TraceExport | None:
-    """Make a trace of each recovery from now on; None where no user asked for it.
+    """Make a trace of each recovery from now on; None if tracing is off.
 
     Args:
         environ: where the protocol is looked for; the SDK reads its other variables by itself.

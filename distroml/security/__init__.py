@@ -1,4 +1,4 @@
-"""Who may speak: the cluster's key, certificates, and what is read from them.
+"""Authentication: the cluster's key, certificates, and what is read from them.
 
 How a connection uses them belongs to whoever opens it (``consensus``, ``http``).
 """

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 CA_DAYS: Final = 3650
 NODE_DAYS: Final = 825
-"""Browsers and some TLS libraries accept no longer life of a server's certificate."""
+"""The longest validity that browsers and some TLS libraries accept for a server certificate."""
 MAX_DAYS: Final = 36_500
 MAX_HOSTS: Final = 100
 CLOCK_SKEW: Final = timedelta(minutes=10)
@@ -46,7 +46,7 @@ class Made(Struct, frozen=True):
 
 
 class Description(Struct, frozen=True, kw_only=True):
-    """What people want to know of a certificate."""
+    """A summary of a certificate, for display."""
 
     cluster: str | None
     node: str | None
@@ -60,7 +60,7 @@ class Description(Struct, frozen=True, kw_only=True):
 
 
 def require_extra() -> None:
-    """Raises ConfigError that names the extra where ``cryptography`` is not installed."""
+    """Raises ConfigError that names the extra if ``cryptography`` is not installed."""
     try:
         import cryptography.x509  # noqa: F401
     except ImportError:
@@ -178,7 +178,7 @@ def _sign(
 def _subject(common_name: str) -> x509.Name:
     from cryptography import x509
 
-    # X.520 allows 64 characters; who a node is follows from the URI, this is for people.
+    # X.520 allows 64 characters. This name is only for display; the URI identifies the node.
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name[:64])])
 
 
@@ -338,7 +338,7 @@ def write_new(path: Path, data: bytes, *, mode: int, force: bool) -> None:
             if force:
                 fresh.replace(path)
             else:
-                os.link(fresh, path)  # unlike a rename this fails where the file exists
+                os.link(fresh, path)  # unlike a rename this fails if the file exists
         finally:
             fresh.unlink(missing_ok=True)
     except FileExistsError:

@@ -1,7 +1,8 @@
-"""What nodes are known by: the cluster key in its file, and the name that a node's certificate carries.
+"""Node credentials: the cluster key in its file, and the name that a node's certificate carries.
 
-Both the node, which reads them, and ``distroml certs``, which makes them, agree through this module. Keys never
-appear in a ``repr``, a log line or an error; ``key_id`` tells two of them apart without telling either.
+Both the node, which reads them, and ``distroml certs``, which makes them, agree through this
+module. Keys never appear in a ``repr``, a log line or an error; ``key_id`` tells two of them apart
+without revealing either.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ MIN_DISTINCT_BYTES: Final = 16
 MAX_KEYS: Final = 2
 """The key in use and, while it is being replaced, one more that is accepted."""
 MAX_FILE_BYTES: Final = 64 * 1024
-"""Of a key file or PEM file; what is larger is something else."""
+"""Size limit of a key or PEM file; anything larger must be the wrong file."""
 _TOO_OPEN: Final = stat.S_IRWXO | stat.S_IWGRP
 _SCHEME: Final = "distroml://"
 
@@ -69,7 +70,7 @@ def load_cluster_keys(path: Path, *, field: str = "cluster_key_file") -> Cluster
     """The keys of a file: one or two lines of hexadecimal digits or base64; ``#`` begins a comment line.
 
     Raises:
-        ConfigError: the file cannot be read, is open to other users, or a line is no good key.
+        ConfigError: the file cannot be read, is open to other users, or a line is not a valid key.
     """
     raw = recoded(read_private(path, what="cluster key file", field=field))
     text = raw.decode("ascii", "replace")
@@ -128,7 +129,8 @@ def read_private(path: Path, *, what: str, field: str) -> bytes:
     """The bytes of a file that only its owner (and at most its group, to read) may open.
 
     Raises:
-        ConfigError: it cannot be read, is no plain file, is too large, or others may read or change it.
+        ConfigError: it cannot be read, is not a regular file, is too large, or others may read or
+            change it.
     """
     data, mode = _read(path, what, field)
     if mode & _TOO_OPEN:
@@ -144,7 +146,7 @@ def read_public(path: Path, *, what: str, field: str) -> bytes:
     """The bytes of a small file.
 
     Raises:
-        ConfigError: it cannot be read, is no plain file or is too large.
+        ConfigError: it cannot be read, is not a regular file or is too large.
     """
     return _read(path, what, field)[0]
 

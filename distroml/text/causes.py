@@ -34,17 +34,18 @@ _HABITS = tuple(
         ("yaml", r"^\s*[\w.-]+:[^\s:/]", "a space follows the colon"),
     )
 )  # fmt: skip
-"""Formats, what a line has in them, and what to do instead; the first that fits counts."""
+"""Common mistakes: the formats, a pattern for the line, and advice. The first match wins."""
 
 
 def cause(text: str, form: str, reason: str) -> str:
-    """The cause as a sentence to follow ``reason``, which names the line; empty where none comes to mind."""
+    """The cause as a sentence to follow ``reason``, which names the line; empty if none is
+    recognized."""
     lines = ["", *(line[:_LONGEST] for line in text.split("\n"))]
     if lines[1].startswith(_FENCE):
         return f" Line 1 begins a block of Markdown; leave out the lines with {_FENCE}."
     found = _LINE.findall(reason)
     wrong = min(int(found[-1]) if found else len(lines), len(lines) - 1)
-    for number in (wrong, wrong - 1):  # what joins two lines is noticed in the second
+    for number in (wrong, wrong - 1):  # a mistake between two lines is reported on the second
         if strange := lookalike(lines[number]):
             return f"{strange[:-1]} (line {number})."
     last, line = lines[wrong - 1].rstrip(), lines[wrong]

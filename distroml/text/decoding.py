@@ -23,7 +23,8 @@ class Unreadable(ValueError):
 
 
 def decode(raw: bytes) -> str:
-    """The text: UTF-8, or UTF-16 and UTF-32 as they show by a mark or by their zeros; lines end in one newline.
+    """Decode UTF-8, or UTF-16 or UTF-32 as detected by a BOM or zero bytes, and normalize line
+    endings.
 
     Raises:
         Unreadable: it is in none of these.
@@ -40,7 +41,7 @@ def decode(raw: bytes) -> str:
 
 
 def recoded(raw: bytes) -> bytes:
-    """The text in UTF-8 with plain line ends; what is no text stays as it is."""
+    """The text in UTF-8 with plain line ends; undecodable data is returned unchanged."""
     try:
         return decode(raw).encode()
     except Unreadable:

@@ -1,4 +1,5 @@
-"""Fields of a JSON, YAML or TOML text: all three answer alike, also to a field given twice and to no fields at all."""
+"""Parses JSON, YAML or TOML into fields. All three behave alike, including for duplicate fields and
+empty documents."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ def parse(
 
     Args:
         form: ``json``, ``yaml`` or ``toml``.
-        types: what YAML's values without quotes are to be where the text alone does not tell.
+        types: the types of ambiguous unquoted YAML values.
 
     Raises:
         Unreadable: the syntax is wrong, it has no fields, or one twice; says where.

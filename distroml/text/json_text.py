@@ -1,4 +1,4 @@
-"""JSON, whose readers otherwise keep the last of several values of one field and say nothing."""
+"""JSON that rejects duplicate fields; ordinary parsers silently keep the last value."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any
 from distroml.text.decoding import Unreadable
 
 MAX_SEARCHED = 64 * 1024
-"""Characters of a text in which a field given twice is searched for its line; in longer ones it is just named."""
+"""Longest text in which the line of a duplicate field is located; in longer ones the field is only
+named."""
 MAX_SHOWN = 200
 """Characters of a field's path that an error repeats."""
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]', re.DOTALL)
@@ -25,7 +26,7 @@ def parse(text: str) -> Any:
     try:
         return json.loads(text, object_pairs_hook=_unique, parse_constant=_refuse)
     except _RepeatedError as error:
-        # the syntax is right up to there, so little is needed to find it again
+        # The syntax is valid up to the duplicate, so a simple scan finds it.
         found = _first_repeated(text) if len(text) <= MAX_SEARCHED else (str(error), None)
         raise repeated(*found) from None
 
@@ -56,7 +57,7 @@ def _refuse(constant: str) -> Any:
 
 
 def _first_repeated(text: str) -> tuple[str, int]:
-    """Dotted path and line of the first field that its object has already."""
+    """Dotted path and line of the first duplicate field."""
     seen: list[set[str]] = []
     path: list[str] = []
     opened, is_name = "", False

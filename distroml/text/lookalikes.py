@@ -22,7 +22,8 @@ _MEANT = {
     "\u2212": ("a typographic minus", _DASH),
 } | dict.fromkeys("“”„‟‘’‚‛«»″′", ("a typographic quote", _QUOTE))
 _FULL_WIDTH = range(0xFF01, 0xFF5F)
-"""Latin letters, digits and signs as East Asian keyboards type them; as far from ASCII as they are from each other."""
+"""Latin letters, digits and signs as East Asian keyboards type them; at a fixed offset from
+ASCII."""
 
 
 def lookalike(text: str) -> str:

@@ -38,7 +38,7 @@ def _last_field(lines: list[str]) -> tuple[str, int]:
     """Dotted path and line of the field that is written last."""
     table, name, at = "", "", len(lines)
     for number, line in enumerate(lines, 1):
-        # A line of a longer text may look like a field; then the error names that one.
+        # A line of a multi-line string may look like a field; then the error names that one.
         key = _path_of(line.partition("=")[0] + "=0") if "=" in line else ""
         if key:
             name, at = f"{table}.{key}".strip("."), number
@@ -49,7 +49,7 @@ def _last_field(lines: list[str]) -> tuple[str, int]:
 
 
 def _path_of(statement: str) -> str:
-    """The dotted path of a field or table; empty where the line is none."""
+    """The dotted path of a field or table; empty if the line is neither."""
     try:
         part = tomllib.loads(statement)
     except tomllib.TOMLDecodeError:
@@ -58,7 +58,7 @@ def _path_of(statement: str) -> str:
     while part:
         ((name, inside),) = part.items()
         names.append(name)
-        if isinstance(inside, list):  # a table of several, [[name]]
+        if isinstance(inside, list):  # an array of tables, [[name]]
             inside = inside[0]
         part = inside if isinstance(inside, dict) else {}
     return ".".join(names)

@@ -1,4 +1,4 @@
-"""One value as it stands in a variable, on a command line or, without quotes, in YAML: what its type makes of it."""
+"""Converts one value from a variable, a command line or unquoted YAML to its field's type."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _QUOTES = ("'", '"')
 
 
 def read_as(text: str, kind: type) -> bool | int | float | str:
-    """What ``text`` says in a field of type ``kind``; the text itself where it says nothing of that type.
+    """Parse ``text`` as ``kind``; return the text unchanged if it is not a value of that type.
 
     Raises:
         Unreadable: a number that programs read differently.
@@ -43,9 +43,9 @@ def read_as(text: str, kind: type) -> bool | int | float | str:
 
 
 def make_whole(document: Any, types: Types) -> bool:
-    """Write 1e3 and 4.0 as whole numbers where a field takes those; returns whether there were any.
+    """Convert values like 1e3 and 4.0 to integers in integer fields; return whether there were any.
 
-    They are such to people, and to programs whose numbers all have a fraction.
+    People mean them as integers, and so do programs that have only floats.
     """
     changed = False
     for path in (path for path, kind in types.items() if kind is int):

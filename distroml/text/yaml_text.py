@@ -1,4 +1,4 @@
-"""YAML: what has no quotes becomes what its field means, and a field given twice is refused."""
+"""YAML in which unquoted values take their field's type and duplicate fields are rejected."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ def parse(text: str, types: Types) -> Any:
     """The value of a YAML text; None where there is none.
 
     Args:
-        types: what values without quotes are to be where they alone do not tell.
+        types: the types of ambiguous unquoted values.
 
     Raises:
-        Unreadable: a field is given twice, a number can be read in two ways, or a character is none of YAML's.
+        Unreadable: a field is given twice, a number can be read in two ways, or a character is not
+            allowed in YAML.
         ValueError, RecursionError: it is not YAML.
     """
 
@@ -66,7 +67,7 @@ def parse(text: str, types: Types) -> Any:
 
 
 def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
-    """Refuse fields given twice, and make of each value without quotes what its field means."""
+    """Reject duplicate fields, and give each unquoted value its field's type."""
     if id(node) in seen or not isinstance(node, yaml.CollectionNode):
         return
     seen.add(id(node))  # an alias is the same node again
@@ -97,7 +98,7 @@ def _meant(node: yaml.Node, field: str, kind: type) -> yaml.Node:
     if not node.tag.startswith(_TAG):
         return node  # such as !env NAME, which is refused
     if (node.tag == _TAG + "str") is (kind is str):
-        return node  # it is what it is to be, or says clearly that it is not
+        return node  # it already has the right type, or clearly has another
     try:
         value = read_as(node.value, kind)
     except Unreadable as error:
