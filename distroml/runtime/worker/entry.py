@@ -34,6 +34,7 @@ from distroml.runtime.folder.code import unpack_code
 from distroml.runtime.training.dist import VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.leftovers import explaining_ddp_leftovers
 from distroml.runtime.worker import program
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
@@ -62,7 +63,8 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     last: Finished | Failed
     end = ProgramEnd()
     try:
-        last = worker.live()
+        with explaining_ddp_leftovers():
+            last = worker.live()
         code, limit_s = 0, MOVE_LIMIT_S if worker.orders.flags & VACATE else END_LIMIT_S
     except BaseException as error:
         if os.getpid() != worker.pid:
