@@ -37,6 +37,8 @@ class JobStatus(StrEnum):
 
 ENDURANCE_S = 300.0
 """A generation of a script that ran for so long has made progress."""
+MAX_ENDURED_RESTARTS = 50
+"""After so many restarts that no longer counts: the script may fail at the same place each time."""
 STOPPED = "STOPPED"
 """How a job ended that was stopped on request; its status is CANCELLED."""
 
@@ -451,17 +453,18 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """Whether a checkpoint was asked for that is not committed yet."""
         return self.save_request > self.saved_request
 
-    def made_progress(self, highest_step: int, at: float) -> bool:
-        """Whether the present generation, which fails ``at`` this time, got further than any before it, given the steps that
-        it completed.
-
-        What a script saves is not known, nor always its step: that it ran for long counts as well.
-        """
+    def made_progress(self, highest_step: int, until: float) -> bool:
+        """Whether the present generation got further than any before it, given its steps and ``until`` when it worked."""
         committed = any(one.generation in self.generation_numbers for one in self.checkpoints)
+        return committed or highest_step > self.highest_step or self._has_endured(until)
+
+    def _has_endured(self, until: float) -> bool:
+        """If a script does not show from which step it resumed, a long run counts as progress."""
         running_at = self.generation.running_at if self.generation else None
-        lasted = self.spec.script is not None and running_at is not None
-        endured = lasted and at - (running_at or at) >= ENDURANCE_S
-        return committed or endured or highest_step > self.highest_step
+        shows_steps = bool(self.incidents) and self.incidents[-1].resume_step is not None
+        if self.spec.script is None or running_at is None or shows_steps:
+            return False
+        return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
 
     def is_to_blame(self, node: str, worker: int) -> bool:
         """Whether a process is why a generation failed."""

@@ -177,7 +177,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         state, command.job_id, command.generation, S.STARTING, S.RUNNING, S.CHECKPOINTING
     )
     counted = command.cause.kind not in BLAMELESS
-    strikes = 0 if job.made_progress(command.highest_step, context.at) else job.strikes
+    strikes = 0 if job.made_progress(command.highest_step, command.observed_at) else job.strikes
     return moved(
         state,
         job,

@@ -95,7 +95,8 @@ def fail_generation(
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = max(run.highest_step, at_work(job, turn.facts).highest_step)
-    strikes = 0 if job.made_progress(highest_step, turn.now.wall_s) else job.strikes
+    progressed = job.made_progress(highest_step, verdict.observed_at)
+    strikes = 0 if progressed else job.strikes
     hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
     if job.spec.script is not None:
         hopeless = hopeless or scripts.hopeless(run, verdict, highest_step)
@@ -112,7 +113,7 @@ def fail_generation(
         observed_at=verdict.observed_at,
         highest_step=highest_step,
         reason=reason,
-        backoff_s=0.0 if at_once else _backoff_s(turn, job, highest_step),
+        backoff_s=0.0 if at_once or progressed else _backoff_s(turn, job),
     )
     return [*marks, Decision(action=command, reason=reason)]
 
@@ -126,11 +127,9 @@ def _give_up(run: Running, strikes: int, reason: str, verdict: Blame) -> Decisio
     return finish(run, JobStatus.FAILED, told, because=verdict)
 
 
-def _backoff_s(turn: Turn, job: Job, highest_step: int) -> float:
-    """Pause before the next generation: none after progress, otherwise it doubles with every failure."""
+def _backoff_s(turn: Turn, job: Job) -> float:
+    """Pause before the next generation of a run that made no progress; it doubles with every failure."""
     settings = turn.settings
-    if job.made_progress(highest_step, turn.now.wall_s):
-        return 0.0
     return min(settings.backoff_limit_s, max(settings.backoff_base_s, job.backoff_s * 2))
 
 
@@ -233,7 +232,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     if len(seen) < len(run.generation.members):
         still_s = 0.0  # silent ranks may be the cause; leave that to the failure detector
     if run.job.spec.script is not None:
-        found = find_idle(seen, still_s, turn.settings.hang)
+        found = find_idle(seen, still_s, scripts.patience(run.job, turn.settings.hang))
     else:
         found = find_hang(seen, still_s, turn.settings.hang)
     if found is None and run.generation.running_at is not None:
@@ -244,7 +243,8 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     reason = f"worker {culprit.rank} on node {culprit.node} {found.said}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
     if found.only_script:  # its worker kills it and keeps the standby process
-        verdict = replace(verdict, culprits=())
+        cause = replace(verdict.cause, pid=seen[found.rank].program_pid)
+        verdict = replace(verdict, cause=cause, culprits=())
     return replace(verdict, observed_at=turn.now.wall_s - found.since_s)
 
 

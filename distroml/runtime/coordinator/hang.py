@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
 
+STANDSTILL = "no rank completed a step"
 SILENT_S = 4 * PULSE_S
 """A control thread that is silent for longer is not running."""
 
@@ -127,7 +128,7 @@ def _without_progress(
 
 
 def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
-    said = f"hangs: no rank completed a step for {still_s:.1f} s"
+    said = f"hangs: {STANDSTILL} for {still_s:.1f} s"
     silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
     if silent:
         rank = max(silent, key=lambda one: (ranks[one].silent_s, -one))

@@ -6,11 +6,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from distroml.model import FailureKind
+from distroml.model import FailureKind, Job
 from distroml.reports import WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.decisions import Running
 from distroml.runtime.coordinator.evidence import Blame, ranks_text
+from distroml.runtime.coordinator.hang import STANDSTILL, HangSettings
 
+MORE_PATIENCE = 4
 MISCONFIGURED_EXIT = 78
 """``EX_CONFIG`` of sysexits.h: with it a script says that it would only fail again."""
 _LEFT_EARLY = (
@@ -28,7 +30,7 @@ def explained(run: Running, verdict: Blame) -> Blame:
     )
     stopped = any(fact.stopped_s > 0 for fact in run.ranks.values())
     missed = verdict.echoes_only or (verdict.cause.kind is FailureKind.HANG and not stopped)
-    if not done or not missed or run.generation.vacated:
+    if not done or not missed or run.generation.vacated or run.job.is_to_end:
         return verdict
     node = next(member.node for member in run.generation.members if member.rank == done[0])
     cause = replace(
@@ -61,6 +63,13 @@ def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
     if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == _LEFT_EARLY and stuck):
         return verdict.reason
     return None
+
+
+def patience(job: Job, settings: HangSettings) -> HangSettings:
+    """A script that seemed to hang may only have waited for something, so each time it gets longer."""
+    hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
+    floors = settings.script_floors * MORE_PATIENCE**hangs
+    return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
 
 
 def completed_text(outcomes: Mapping[int, WorkerOutcome]) -> str:

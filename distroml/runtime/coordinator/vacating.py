@@ -38,7 +38,8 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     free = free_slots(turn.schedule.left.values())
     if run.job.spec.script is not None:
         staying = sum(not turn.survey.to_move(member) for member in members)
-        return max(free.values(), default=0) + staying >= run.job.spec.resources.fewest
+        has_room = max(free.values(), default=0) + staying >= run.job.spec.resources.fewest
+        return has_room or any(view is not None and view.leaving for view in views)
     if len(members) == 1:
         return any(free.values())
     own = turn.survey.worker_protocol(members)

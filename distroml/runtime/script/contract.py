@@ -21,7 +21,7 @@ LATE: Final = (
     "KERAS_DISTRIBUTION_JOB_ADDRESSES",
     "TF_CONFIG",
     "DISTROML_RELAY",
-    "DISTROML_STORE_PORT",
+    "DISTROML_STORE",
 )
 """What is only known once the ranks have met: a standby process that asks for one of them waits."""
 
@@ -81,7 +81,7 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
     told = {
         "MASTER_ADDR": host.strip("[]"),
         "MASTER_PORT": port,
-        "DISTROML_STORE_PORT": port,
+        "DISTROML_STORE": store,
         "TORCHELASTIC_RESTART_COUNT": str(join.generation - 1),
         "JAX_COORDINATOR_ADDRESS": places[0],
         "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),

@@ -6,6 +6,7 @@ the next ones. To the agent it is a worker like any other.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections import deque
@@ -30,7 +31,7 @@ from distroml.runtime.script.alarm import Alarm
 from distroml.runtime.script.keeper import Keeper
 from distroml.runtime.script.membership import Left, Membership, Surroundings
 from distroml.runtime.script.orders import Orders
-from distroml.runtime.script.processes import adopt_orphans, end_all
+from distroml.runtime.script.processes import StillThere, adopt_orphans, end_all
 from distroml.runtime.script.progress import Saves
 from distroml.runtime.script.relay import Relay
 
@@ -50,7 +51,8 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last, code = Failed(failure=_failure(error), step=worker.step), FAILED_EXIT
-    end_all()
+    with contextlib.suppress(StillThere):  # the next generation waits for it, and names it
+        end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)
     worker.link.flush()
@@ -107,10 +109,8 @@ class ScriptWorker:
             self._part(generation, end)
 
     def stay(self) -> None:
-        """Keep torch's store for the other ranks, until the agent has no more use for this process."""
-        join = self._join
-        if join is not None and join.rank == 0 and join.world_size > 1:
-            self._orders.wait_for_join(after=join.generation)
+        """Wait until the agent ends this process: other ranks may need its store, and a restarted agent its outcome."""
+        self._orders.wait_for_join(after=self._join.generation if self._join else 0)
 
     def send(self, message: Rendezvous, /) -> None:
         """Take a key from the relay's thread."""

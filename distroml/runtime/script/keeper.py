@@ -45,6 +45,7 @@ class Keeper:
         self._root = Path(plan.run_dir) / "programs"
         self._python = ""
         self._variables: dict[str, str] = {}
+        self._terminated_all = False
         self._next: Launch | None = None
         self.folder = Folder(plan, link)
         self.reserve = Reserve(self._root, wanted=plan.spec.standby)
@@ -81,7 +82,8 @@ class Keeper:
             self.program.tenancy.begin(join.generation)
             return self.program
         restarts = join.generation > 1
-        resumes = restarts and self.folder.saved
+        # A pattern shows by itself whether there is a save, which may lie outside of the folder.
+        resumes = restarts and (self.folder.saved or "*" in self._plan.spec.on_restart)
         added = restart_words(self._plan.spec.on_restart, launch.folder) if resumes else []
         prepared, why_cold = self.reserve.take(launch)
         if restarts:
@@ -101,17 +103,20 @@ class Keeper:
     def terminate(self) -> None:
         """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""
         if self.program is not None and self.program.exit_code() is None:
-            alone = self.program.can_be_fenced
-            send([self.program.pid] if alone else descendants(self.reserve.pids), signal.SIGTERM)
+            if self.program.can_be_fenced:
+                send([self.program.pid], signal.SIGTERM)
+            else:
+                self._terminate_all()
 
     def has_terminated(self) -> bool:
-        """Whether all processes have ended that ``terminate`` has asked."""
-        if self.program is not None and self.program.exit_code() is None:
+        """Whether the script has ended. If it did not catch the signal, its children get their turn first."""
+        exit_code = self.program.exit_code() if self.program is not None else 0
+        if exit_code is None:
             return False
+        if exit_code == -signal.SIGTERM and not self._terminated_all:
+            self._terminate_all()
         reap(descendants(self.reserve.pids))
-        return bool(self.program and self.program.can_be_fenced) or not descendants(
-            self.reserve.pids
-        )
+        return not (self._terminated_all and descendants(self.reserve.pids))
 
     def kill(self) -> None:
         """End the script and all that it has started; the standby process stays.
@@ -120,9 +125,13 @@ class Keeper:
             StillThere: something does not end.
         """
         end_all(but_for=self.reserve.pids)
-        program, self.program = self.program, None
+        program, self.program, self._terminated_all = self.program, None, False
         if program is not None:
             program.close()
+
+    def _terminate_all(self) -> None:
+        self._terminated_all = True
+        send(descendants(self.reserve.pids), signal.SIGTERM)
 
     def _launch(self, join: Join) -> Launch:
         spec = self._plan.spec

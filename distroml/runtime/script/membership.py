@@ -34,6 +34,8 @@ LOOK_S = 0.2
 """How often a script is looked at while nothing happens."""
 GRACE_S = 30.0
 """How long a script that is asked to end may take; torchrun gives as much."""
+MOVE_GRACE_S = 18.0
+"""The same when it leaves its node, which may be shutting down and waits 25 s for that and for its files."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
@@ -77,6 +79,7 @@ class Membership:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
+        self._has_survivors = False
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
@@ -95,11 +98,12 @@ class Membership:
             return self._outcome(stopped=True)
         except NotMet as error:
             return Left(str(error))
+        finally:
+            self._keeper.folder.pause()
 
     def leave(self) -> None:
         """End the script, unless it waits for the next generation with its state."""
         keeper = self._keeper
-        keeper.folder.pause()
         if keeper.program is not None and self._parks():
             keeper.program.tenancy.rest()
         else:
@@ -116,11 +120,14 @@ class Membership:
             self._kill()
         keeper.install(self._while_preparing)
         self._place = Place(join.host, keeps_store=join.rank == 0)
-        offers = self._exchange(self._place.offer(self.progress.saves))
+        offers = self._exchange(self._place.offer(self.progress.saves, keeper.program is not None))
+        self._has_survivors = any(offer.survivor for offer in offers)
         for offer in offers:
             self.progress.learn(offer.saves)
         self.status.mark(met_at=host_time())
         keeper.prepare(join, self._while_preparing)
+        if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
+            raise _Stopped
         told = contract.of_generation(join, offers[0].store, [one.address for one in offers])
         return told | {ADDRESS_VARIABLE: self._relay.address}
 
@@ -200,13 +207,15 @@ class Membership:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
         keeper = self._keeper
         keeper.reserve.dismiss("the script was stopped")
-        if not self._relay.attached:
+        joins_survivors = self._has_survivors and self._relay.progress is None
+        if not self._relay.attached and not joins_survivors:
             keeper.terminate()
-        ends_s = time.monotonic() + GRACE_S
+        grace_s = GRACE_S if self._around.orders.stops else MOVE_GRACE_S
+        ends_s = time.monotonic() + grace_s
         while not keeper.has_terminated() and not self._relay.broken:
             self._check()
             if time.monotonic() >= ends_s:
-                say(f"distroml: the script was asked to end {GRACE_S:g} s ago, and is killed")
+                say(f"distroml: the script was asked to end {grace_s:g} s ago, and is killed")
                 break
             self._look(observer)
             self._around.alarm.wait(LOOK_S)
@@ -214,13 +223,15 @@ class Membership:
 
     # --- when it has ended -------------------------------------------------------------------------------------
 
-    def _failed(self, program: Program, observer: Observer, exit_code: int) -> Left:
+    def _failed(self, program: Program, observer: Observer, exit_code: int) -> WorkerOutcome | Left:
         self._keeper.folder.pause()
         end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
         self._look(observer)
         self._kill()
         if exit_code > 0:
             self._keeper.folder.leave_failed()
+        if self._around.orders.is_to_end(self._join.generation):  # another rank heard that first
+            return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
 
     def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:

@@ -12,7 +12,13 @@ from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.script.failure import end_of_file
 from distroml.runtime.script.metrics.lines import LineReader
 from distroml.runtime.script.metrics.tensorboard import EventReader
-from distroml.runtime.script.processes import descendants, processor_s, reap
+from distroml.runtime.script.processes import (
+    descendants,
+    moved_bytes,
+    processor_s,
+    reap,
+    waits_for_disk,
+)
 from distroml.runtime.script.programs import Program
 from distroml.runtime.script.progress import ScriptProgress, Source
 
@@ -20,6 +26,8 @@ SURVEY_S = 1.0
 """How often its processes are looked at."""
 BUSY_SHARE = 0.03
 """Of a core. Threads that wait for other ranks use less."""
+BUSY_BYTES = 64 * 1024
+"""Read or written between two looks."""
 
 
 class Observer:
@@ -41,7 +49,7 @@ class Observer:
             self._readers[Source.LINES] = LineReader(log, self._log_begins)
         self._surveyed_s = self.busy_s = time.monotonic()
         """When it was last seen to use the processor."""
-        self._used_s, self._step = 0.0, 0
+        self._used_s, self._moved_bytes, self._step = 0.0, 0, 0
         self.signs_of_life = 0
         self.evaluating = False
         """Whether it computes between two steps."""
@@ -87,6 +95,10 @@ class Observer:
     def _survey(self, pids: list[int], now_s: float) -> None:
         progress, used_s, log_bytes = self.progress, processor_s(pids), _log_bytes()
         busy = abs(used_s - self._used_s) >= BUSY_SHARE * (now_s - self._surveyed_s)
+        moved_before, self._moved_bytes = self._moved_bytes, moved_bytes(pids)
+        busy |= abs(self._moved_bytes - moved_before) >= BUSY_BYTES or any(
+            map(waits_for_disk, pids)
+        )
         # Where steps are seen, computing without any has the limit of an evaluation: NCCL waits by spinning.
         self.evaluating = busy and progress.counted and progress.step == self._step
         self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)

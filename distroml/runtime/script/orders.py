@@ -27,7 +27,8 @@ class Orders:
         self._over = 0
         self._vacated = 0
         self._keys: dict[str, bytes] = {}
-        self._stop = False
+        self.stops = False
+        """Whether the run is to end."""
 
     def take(self, message: ToWorker) -> None:
         """A message of the agent."""
@@ -45,7 +46,7 @@ class Orders:
                     room = MAX_KEYS - len(self._keys)
                     self._keys |= dict(list(keys.items())[:room])
                 case Stop():
-                    self._stop = True
+                    self.stops = True
             self._changed.notify_all()
         self._ring()
 
@@ -83,7 +84,7 @@ class Orders:
 
     def is_to_end(self, generation: int) -> bool:
         """Whether they are to end in good order, because the run does or because it goes on elsewhere."""
-        return self._stop or self._vacated == generation
+        return self.stops or self._vacated == generation
 
     def _end(self, generation: int, reason: str) -> None:
         before, self._over = self._over, max(self._over, generation)

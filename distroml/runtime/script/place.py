@@ -30,6 +30,8 @@ class Offer(Struct, frozen=True, array_like=True):
     """That of torch's store; empty where another rank's worker has it."""
     saves: Saves
     """Those that it knows of."""
+    survivor: bool
+    """Whether its script has stayed, with its state."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -52,9 +54,9 @@ class Place:
         self._store: Any = None
         self._store_address = f"{self._host}:{self._open_store(host)}" if keeps_store else ""
 
-    def offer(self, saves: Saves) -> Offer:
+    def offer(self, saves: Saves, survivor: bool) -> Offer:
         address = f"{self._host}:{self._reserved.getsockname()[1]}"
-        return Offer(address, self._store_address, saves)
+        return Offer(address, self._store_address, saves, survivor)
 
     def close(self) -> None:
         """Offer nothing any more."""

@@ -88,6 +88,24 @@ def processor_s(pids: Iterable[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def moved_bytes(pids: Iterable[int]) -> int:
+    """What these processes have read and written, of files and encrypted connections."""
+    return sum(
+        int(count) for pid in pids for count in _read(Path(f"/proc/{pid}/io")).split()[1:4:2]
+    )
+
+
+def waits_for_disk(pid: int) -> bool:
+    return _status(pid)[:1] == [b"D"]
+
+
+def set_expendable(pid: int, expendable: bool) -> None:
+    """Have the kernel kill this process first when memory runs out, or no sooner than this one."""
+    score = b"1000" if expendable else _read(Path("/proc/self/oom_score_adj"))
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_bytes(score)
+
+
 def own_memory_bytes(pid: int) -> int:
     """What a process holds beside files, such as libraries, that others have mapped too."""
     pages = _read(Path(f"/proc/{pid}/statm")).split()

@@ -19,7 +19,7 @@ from distroml.errors import InvalidSpec
 from distroml.runtime.script.contract import LATE
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.news import Met, News, NewsPipe, Started, Waits
-from distroml.runtime.script.processes import die_with_parent, send
+from distroml.runtime.script.processes import die_with_parent, send, set_expendable
 from distroml.runtime.script.tenancy import Tenancy
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
@@ -92,6 +92,7 @@ class Program:
         if gate is None:
             self._spawn(late, words, preexec_fn=die_with_parent)
             return
+        set_expendable(self.pid, False)
         self.is_cold = not self.waits_before
         if self.is_cold:
             send([self.pid], signal.SIGURG)  # calls it to the gate, wherever it is
@@ -128,6 +129,7 @@ class Program:
                 stdout=held,
                 stderr=held,
             )
+        set_expendable(self.pid, True)
 
     def news(self) -> list[News]:
         """What it has told since the last call."""

@@ -147,7 +147,14 @@ async def test_a_cancelled_job_leaves_no_process(job):
     await job.cluster.until(left, lambda pids: not pids, "its processes to end")
 
 
-@pytest.mark.parametrize("command", ["python train.py", "sh -c 'python train.py; echo no'"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python train.py",
+        "sh -c 'python train.py; echo no'",
+        """python -c 'import os; os.system("python train.py")'""",
+    ],
+)
 async def test_a_script_that_is_stopped_gets_sigterm_and_time(job, command):
     source = """
         import signal, sys, time
@@ -209,6 +216,26 @@ async def test_steps_are_seen_and_a_script_that_makes_no_more_is_replaced(job):
 
     wanted = [([*range(1, 9)], [*range(2, 17, 2)])]
     await job.cluster.until(points, lambda found: found == wanted, "a value for each step")
+
+
+async def test_a_rank_that_is_done_does_not_run_again_after_its_agent_has_crashed(job, tmp_path):
+    source = """
+        import os, time
+        print("ran", os.environ["RANK"])
+        while os.environ["RANK"] == "0" and not os.path.exists(os.environ["GO"]):
+            time.sleep(0.05)
+    """
+    await job.submit(source, resources={"workers": 2, "nodes": 2}, env={"GO": str(tmp_path / "go")})
+    workers = await job.workers(lambda one: one["rank"] == 0 or one["phase"] == "FINISHED")
+    await job.lines("ran ", 2)
+    await until_status(job.cluster, job.client, job.id, "RUNNING")
+    node = job.cluster.nodes[workers[1]["node"]]
+    node.kill()
+    node.start()
+    await job.cluster.wait_ready(node.name)
+    (tmp_path / "go").touch()
+    await job.ended("COMPLETED")
+    assert await job.incidents() == []
 
 
 RECORDS = """

@@ -51,6 +51,7 @@ _UNSEEN = {
     "safetensors.numpy": ("load_file", "save_file"),
     "safetensors.torch": ("load_file", "save_file"),
     "tensorflow.python.eager.context": ("Context.ensure_initialized",),
+    "tensorflow.python.lib.io.file_io": ("FileIO.__init__",),
     "torch.autograd": ("_engine_run_backward",),
     "torch.cuda": ("_lazy_init", "set_device"),
     "torch.distributed.distributed_c10d": ("init_process_group",),

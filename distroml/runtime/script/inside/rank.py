@@ -131,10 +131,11 @@ def _create_store(
     create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
 ) -> Any:
     """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
-    is_ours = os.environ.get("TORCHELASTIC_RUN_ID") == os.environ.get(
-        "DISTROML_JOB_ID"
-    )  # else torchrun runs within
-    if is_ours and str(port) != os.environ.get("DISTROML_STORE_PORT"):
+    store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
+    under_torchrun = os.environ.get("TORCHELASTIC_RUN_ID") != os.environ.get("DISTROML_JOB_ID")
+    if str(port) == store_port:
+        host = store_host.strip("[]")  # also if the script says "localhost"
+    elif not under_torchrun:
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     return create(host, port, *more, **named)
 
