@@ -256,7 +256,8 @@ def export(
 
 
 def _convert(source: Path, target: Path) -> None:
-    """From a safetensors file to one of ``torch.save``; the only place where the command line needs torch."""
+    """Convert a safetensors file to ``torch.save``'s format; the only place where the command line
+    needs torch."""
     try:
         tensors = importlib.import_module("safetensors.torch").load_file(source)
         importlib.import_module("torch").save(tensors, target)
@@ -341,7 +342,7 @@ def _with_step(
     step: int | None,
     action: Callable[[AsyncClient, str, int], Awaitable[Json]],
 ) -> Callable[[AsyncClient], Awaitable[Json]]:
-    """``action`` on the checkpoint that was named, by default the newest committed one."""
+    """Run ``action`` on the checkpoint that was named, by default the newest committed one."""
 
     async def work(client: AsyncClient) -> Json:
         job_id = (await find_job(client, reference))["job_id"]

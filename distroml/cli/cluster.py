@@ -119,7 +119,7 @@ def print_nodes(page: Json) -> None:
 
 
 def _ranks_at(row: Json) -> str | None:
-    """Where ranks are reached; nodes of earlier versions do not tell."""
+    """The address of a node's ranks; older nodes do not report it."""
     at, apart = row.get("ranks_at"), row.get("apart_from")
     if not apart:
         return at
@@ -127,13 +127,13 @@ def _ranks_at(row: Json) -> str | None:
 
 
 def _memory(node: Json) -> str:
-    """What is in use, of how much; a node of an earlier version does not tell how much."""
+    """Used and total memory; older nodes do not report the total."""
     used, limit = size(node["memory_bytes"]), node.get("memory_limit_bytes")
     return f"{used} of {size(limit)}" if limit else used
 
 
 def _reason(row: Json) -> str:
-    unfit = row.get("unfit")  # nodes of before do not tell
+    unfit = row.get("unfit")  # older nodes do not report this
     return f"cannot start workers: {unfit}" if unfit else str(row["reason"])
 
 

@@ -28,10 +28,10 @@ _T = TypeVar("_T")
 STDIN = "<stdin>"
 """What ``-`` on the command line becomes before options are looked for."""
 SHORT = 24
-"""A column of a table that is no wider is never wrapped; a wider one has at least this."""
+"""Table columns up to this width are never wrapped; wider ones get at least this much."""
 COLUMN_GAP = 2
 PIPE_WIDTH = 4096
-"""Columns of a table that no terminal bounds, so that a pipe gets whole values."""
+"""Table width without a terminal, large enough that a pipe gets whole values."""
 
 JobReference = Annotated[
     str, Parameter(name="ID", help="job id, a unique prefix of one, or a name")
@@ -85,7 +85,7 @@ def print_table(
     empty: str,
     right: Sequence[str] = (),
 ) -> None:
-    """A table for people, or ``empty`` where there are no rows. Columns in ``right`` are numbers.
+    """Print a table, or ``empty`` if there are no rows. Columns in ``right`` are numbers.
 
     Ids, times and numbers stay whole, so that they can be copied. Where they leave no room for longer texts, each row is
     one long line, as in a pipe.

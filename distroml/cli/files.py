@@ -78,7 +78,7 @@ def _row(file: Json) -> tuple[str, str, str]:
 
 
 async def _print_file(client: AsyncClient, job_id: str, path: str) -> None:
-    """By way of a file, since a download may have to begin anew at another node."""
+    """Print via a temporary file, since a download may have to restart on another node."""
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory, "file")
         await client.download_file(job_id, path, copy)

@@ -50,7 +50,7 @@ def print_incidents(rows: Iterable[Json]) -> None:
 
 
 def _print_first_error(rows: Sequence[Json]) -> None:
-    """What the newest failed worker said itself: its traceback, else its last lines."""
+    """Print the last failed worker's own output: its traceback, else its last lines."""
     for row in reversed(rows):
         cause = row.get("cause") or {}
         said = (cause.get("traceback") or "").splitlines() or cause.get("last_lines") or ()

@@ -149,7 +149,7 @@ def _write(
     use: Use = Use.STEER,
     without_checkpoints: str = "",
 ) -> int:
-    """Change a job and say what is ``done``, in other words where that differs for one without checkpoints."""
+    """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
 
     async def work(client: AsyncClient) -> tuple[Json, Json]:
         found = await find_job(client, reference, use)

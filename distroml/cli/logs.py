@@ -59,7 +59,7 @@ def logs(
 
 
 def unknown_rank(job: Json, rank: int | None) -> str:
-    """Why there is no output of ``rank`` and never will be; empty where there may be."""
+    """Why there is no output of ``rank`` and never will be; empty if there may be some."""
     workers = job["spec"]["resources"]["workers"]
     if rank is None or rank < workers:
         return ""
@@ -70,7 +70,8 @@ def unknown_rank(job: Json, rank: int | None) -> str:
 async def follow_logs(
     client: AsyncClient, job_id: str, rank: int | None, tail: int, *, as_json: bool
 ) -> int:
-    """The last lines, then new ones; the stream begins first, with the state, so that none falls between the two."""
+    """Print the last lines, then new ones. The stream is opened first, with the state, so no line
+    falls in between."""
     shown: set[tuple[object, ...]] = set()
     greeted = False
     async with aclosing(client.stream(job_id, NOW, types=("log",))) as events:
@@ -111,7 +112,8 @@ async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int
 
 
 def _news(event: Json, status: str) -> str | None:
-    """Why a job has changed or what it waits for. That it was submitted, and its end, have lines of their own."""
+    """Why a job has changed or what it waits for. Its submission and its end have lines of their
+    own."""
     has_changed = event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL)
     waits = event["type"] == "resource" and status in WAITING
     return event.get("reason") if has_changed or waits else None
@@ -130,7 +132,7 @@ def _show(event: Json, rank: int | None, as_json: bool) -> None:
 
 
 def _write(prefix: str, line: str) -> None:
-    """A line as the worker wrote it; on a terminal without what would steer that."""
+    """Print a worker's line; on a terminal, without control sequences."""
     if sys.stdout.isatty():
         sys.stdout.write(f"{prefix}{log_line(line, colours=has_colours())}\n")
         sys.stdout.flush()

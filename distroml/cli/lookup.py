@@ -1,4 +1,4 @@
-"""From what a person typed (a job's id, the beginning of one, or a name) to one job, and never to another."""
+"""Resolves what the user typed (a job's id, an id prefix or a name) to exactly the intended job."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ MAX_NAME = 63
 """Characters of a name; the API refuses to look for a longer one."""
 MAX_SHOWN = 5
 LEAST_TO_CHANGE = 8
-"""Characters of an id that a command which changes something asks for: a shorter one may be a name that is gone."""
+"""Minimum id prefix for commands that change something: a shorter one could be the name of a
+removed job."""
 
 _OVER = frozenset(status.value for status in TERMINAL)
 
@@ -26,16 +27,16 @@ class Use(Enum):
     SHOW = auto()
     """Nothing changes."""
     STEER = auto()
-    """It is to end, or to save: only a job that is active can."""
+    """The job is to end or save, so it must be active."""
     DELETE = auto()
-    """Something of it is deleted."""
+    """The job or some of its data is deleted."""
 
 
 def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
     """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
 
     Raises:
-        InvalidRequest: several jobs fit, or it is too little to change a job by.
+        InvalidRequest: several jobs fit, or the prefix is too short for a change.
         NotFound: none does.
     """
     known = list(jobs)
@@ -55,7 +56,7 @@ def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
 
 
 def _of_name(name: str, named: Sequence[Json], use: Use) -> Json:
-    """Of several jobs with a name the one that is active, unless something is to be deleted."""
+    """Among jobs with the same name, pick the active one, unless something is to be deleted."""
     if len(named) == 1:
         return named[0]
     active = [job for job in named if job.get("status") not in _OVER]
@@ -68,7 +69,7 @@ def _of_name(name: str, named: Sequence[Json], use: Use) -> Json:
 
 
 def _check_prefix(reference: str, found: Json, known: Iterable[Json]) -> None:
-    """Refuse to change a job by the beginning of its id where a name may have been meant."""
+    """Refuse to change a job by an id prefix if a name may have been meant."""
     whole = f"To change job {found['job_id']} ({found.get('name')}), give its whole id."
     others = [job for job in known if job is not found and reference in str(job.get("name"))]
     if others:

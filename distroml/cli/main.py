@@ -1,7 +1,7 @@
 """The ``distroml`` program: global options, the commands, and what each error exits with.
 
-Commands are named by import string and return their exit code; whatever they raise of ``distroml.errors`` becomes
-one message on standard error and the exit code of its class.
+Commands are named by import string and return their exit code; any exception from
+``distroml.errors`` becomes one message on standard error and the exit code of its class.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EXIT_USAGE = 2
 EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
 _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
-"""Errors of writing the output; no other call of a command leaves them to be seen here."""
+"""Errors from writing the output; commands handle these themselves for any other call."""
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
@@ -79,7 +79,7 @@ _COMMANDS = {
     "certs:certs": "Make and show a cluster's certificates and keys.",
 }
 _WITH_COMMANDS = frozenset({"checkpoints:checkpoint", "certs:certs"})
-"""What has commands of its own: the library lets only its module set more than name and help."""
+"""Commands with subcommands: the library lets only their own module set more than name and help."""
 for _place, (_target, _help) in enumerate(_COMMANDS.items()):
     app.command(
         f"distroml.cli.{_target}",
@@ -127,7 +127,8 @@ def run(tokens: Sequence[str]) -> int:
 
 
 def _answer(tokens: Sequence[str]) -> int:
-    """Run what was asked for, and tell what goes wrong; only failing to write the output is left to the caller."""
+    """Run what was asked for, and report errors; only failing to write the output is left to the
+    caller."""
     try:
         result = app.meta(
             [STDIN if token == "-" else token for token in _with_script(tokens)],
@@ -176,7 +177,7 @@ def _with_script(tokens: Sequence[str]) -> Sequence[str]:
 
 
 def _discard(*streams: TextIO) -> None:
-    """Keep the interpreter from writing the rest to where it cannot go."""
+    """Discard buffered output, so that the interpreter does not try to flush it at exit."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     for stream in streams:
         os.dup2(nowhere, stream.fileno())

@@ -1,7 +1,7 @@
 """What is known of a job while it is watched: its document and the events of its stream, folded together.
 
-``JobProgress`` is the state (no I/O), ``render`` its rich face, ``line`` its plain one. ``watch`` and the demo
-feed and show it.
+``JobProgress`` is the state (no I/O), ``render`` its rich view, ``line`` its plain one. ``watch``
+and the demo feed and show it.
 """
 
 from __future__ import annotations
@@ -75,12 +75,13 @@ class JobProgress:
                 self.job["checkpoints"] = {"newest_step": event["step"]}
             case "resource":
                 self.job.update((name, event[name]) for name in _RESOURCES)
-                if self.status in WAITING and event.get("reason"):  # nodes of before tell none
+                if self.status in WAITING and event.get("reason"):  # older nodes give no reason
                     self._change(self.status, event["reason"])
                 self._go_back()
 
     def _measured(self, event: Json) -> None:
-        """Take the metrics of a step, unless it is told again: by a rank that took over, or a node that was away."""
+        """Take the metrics of a step, unless they are a repeat from a rank that took over, or a
+        node that was away."""
         if event["generation"] < self._reached_in or event["step"] < self.job["step"]:
             return
         self._reached_in = event["generation"]
@@ -89,7 +90,7 @@ class JobProgress:
         self.metrics.update(numbers(values, event.get(NOT_FINITE)))
 
     def _go_back(self) -> None:
-        """Show the step where the workers of a new generation are, if that has to do steps again, and say so."""
+        """If a new generation has to redo steps, show the step that it is at, and say so."""
         generation = self.job["generation"]
         steps = [one["step"] for one in self.job["workers"] if one["phase"] == _TRAINING]
         if generation > self._reached_in and steps and max(steps) < self.job["step"]:
@@ -132,10 +133,10 @@ class JobProgress:
         return f"{self.status} {shown}" + (f" workers {workers}" if workers else "")
 
     def _change(self, status: str, reason: str) -> None:
-        # saving checkpoints is the ordinary course of a job: shown as its status, not told as news
+        # Checkpointing is routine: show it as the status, but do not list it as a change.
         ordinary = status == _SAVING or (self.status, status) == (_SAVING, "RUNNING")
         if self.status == status and status in WAITING and self.changes:
-            self.changes.pop()  # for what it waits now stands in place of what it waited for
+            self.changes.pop()  # the new reason for waiting replaces the old one
         self.status = status
         if not ordinary and (status, reason) not in list(self.changes)[-1:]:
             self.changes.append((status, reason))
@@ -158,7 +159,7 @@ def render(progress: JobProgress) -> RenderableType:
     bar = Table.grid(expand=True)  # a bar by itself does not end its line
     if progress.status == JobStatus.COMPLETED:
         bar.add_row(ProgressBar(total=1, completed=1))  # it may have ended before its last step
-    else:  # without a total it moves, and says no more than that
+    else:  # without a total the bar only pulses
         bar.add_row(ProgressBar(total=job.get("total_steps"), completed=job["step"]))
     facts = Text("   ").join(
         Text.assemble((f"{name} ", "dim"), value) for name, value in progress.facts().items()
@@ -185,7 +186,7 @@ def standby(job: Json) -> str:
 
 
 def loss(value: float) -> str:
-    """A loss with four decimals, and one that these would make 0 with its exponent."""
+    """Format a loss with four decimals, or in scientific notation if it would round to 0."""
     return f"{value:.2e}" if 0 < abs(value) < LEAST_DECIMAL else f"{value:.4f}"
 
 

@@ -59,7 +59,7 @@ def read_spec(
         msgspec.json.encode(document)
     except InvalidSpec as error:
         raise type(error)(f"{where}{error.detail}", field=error.field) from None
-    except UnicodeEncodeError as error:  # half a pair of UTF-16, or typed in another encoding
+    except UnicodeEncodeError as error:  # a lone surrogate, or typed in another encoding
         raise InvalidSpec(
             f"{where}{error.object!a} has a character that UTF-8 cannot have; type it as UTF-8."
         ) from None
@@ -90,12 +90,12 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
 
 
 def _types(*, has_program: bool) -> Types:
-    """Variables are text as it was typed: 1.10 is not 1.1."""
+    """The field types. Variables stay text as typed: 1.10 is not 1.1."""
     return value_types(JobSpec, has_program=has_program) | {"env.*": str}
 
 
 def _form_of(text: str) -> str:
-    """YAML can say all that JSON can, but not with tabs between its fields."""
+    """Choose the format. YAML is a superset of JSON, except that it rejects tabs between fields."""
     try:
         json_text.parse(text)
     except Unreadable:

@@ -1,4 +1,5 @@
-"""What reaches a terminal: text that others wrote never steers it, and what it cannot show is replaced.
+"""Terminal output: untrusted text cannot control the terminal, and unprintable characters are
+replaced.
 
 ``distroml.printable`` is for names, reasons and the like. Lines that workers wrote keep their colours (``log_line``), as with
 other tools that show the output of programs, and nothing else that a terminal would obey.
@@ -22,7 +23,7 @@ _PLAIN = "\x1b[0m"
 
 
 def log_line(text: str, *, colours: bool) -> str:
-    """A worker's line as a terminal may get it.
+    """A worker's line, made safe for a terminal.
 
     Args:
         colours: keep those that it has; they end with the line.
@@ -40,12 +41,13 @@ def log_line(text: str, *, colours: bool) -> str:
 
 
 def last_state(text: str) -> str:
-    """What is left to see of a line that was written over again and again after carriage returns."""
+    """What remains visible of a line that was repeatedly overwritten using carriage returns."""
     return next((state for state in reversed(text.split("\r")) if state), "")
 
 
 def json_text(text: str) -> str:
-    """JSON that says the same, with escapes for what would steer a terminal or is not in its character set."""
+    """Equivalent JSON with escapes for control characters and those that the terminal cannot
+    encode."""
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     shown = STEERS.sub(lambda found: found[0] if found[0] == "\n" else _escape(found[0]), text)
     try:
@@ -68,12 +70,12 @@ def say(text: object = "") -> None:
 
 
 def note(text: object) -> None:
-    """One line for people that is no result: on standard error."""
+    """Print a line that is not part of the result to standard error."""
     sys.stderr.write(f"{printable(text)}\n")
 
 
 def prepare() -> None:
-    """Make standard output and error take any text; for the begin of a program."""
+    """Make standard output and error accept any text; call it at startup."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:  # it was closed by whoever started us
@@ -83,6 +85,6 @@ def prepare() -> None:
 
 
 def _escape(character: str) -> str:
-    """The escape of JSON; of two parts beyond the first 65536 characters."""
+    """A character's JSON escape; a surrogate pair above U+FFFF."""
     units = character.encode("utf-16-be", "surrogatepass").hex()
     return "".join(f"\\u{units[at : at + 4]}" for at in range(0, len(units), 4))

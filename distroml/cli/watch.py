@@ -75,7 +75,7 @@ class PlainLines:
     """Shows progress where there is no terminal: each change of state, and a step now and then.
 
     Args:
-        stamp: begins each line, given the time (of the API) of what it tells; None: now.
+        stamp: makes each line's prefix from the event's API timestamp, where None means now.
     """
 
     def __init__(self, stamp: Callable[[str | None], str] = time_of_day) -> None:
@@ -120,5 +120,5 @@ def ending(job: Json) -> str:
 
 
 def exit_code(job: Json) -> int:
-    """What a call that followed ``job`` to its end exits with."""
+    """The exit code of a command that followed ``job`` to its end."""
     return 0 if job["status"] == JobStatus.COMPLETED else 1

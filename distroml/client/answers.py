@@ -35,6 +35,6 @@ def shown_status(job: Json) -> str:
 
 
 def steps(job: Json) -> str:
-    """Steps done of all, such as ``120/400``."""
+    """Completed and total steps, such as ``120/400``."""
     total = job.get("total_steps")
     return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))

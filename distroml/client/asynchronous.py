@@ -1,8 +1,8 @@
 """The client of the HTTP API on aiohttp: a method for each call.
 
-Any node answers for the cluster, so a call goes to one node and moves on to the next when that one cannot be
-reached, does not answer in time, or has no leader (``client_transport``, ``failover``). Every write carries an
-``Idempotency-Key`` that stays the same over its retries, so it takes effect once.
+Any node answers for the cluster, so a call goes to one node and moves on to the next when that one
+cannot be reached, does not answer in time, or has no leader (``transport``, ``failover``). Every
+write carries an ``Idempotency-Key`` that stays the same over its retries, so it takes effect once.
 
 Answers are the API's JSON documents as ``dict``; refusals are the exceptions of ``distroml.errors``. No torch here.
 """
@@ -36,7 +36,7 @@ WAIT_POLL_S = 0.25
 SAVE_TIMEOUT_S = 300.0
 """How long a checkpoint that was asked for is waited for."""
 LONG_TIMEOUT_S = 4 * 3600.0
-"""Bound of calls that read whole checkpoints; a node that says nothing is given up much earlier."""
+"""Timeout of calls that read whole checkpoints; a silent node is abandoned much earlier."""
 
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
@@ -86,12 +86,13 @@ class AsyncClient:
             key: an Idempotency-Key of your own, to retry across processes; default: a fresh one.
         """
         if isinstance(spec, JobSpec):
-            spec = levels.sparing(spec)  # also an older node reads what it can do
+            spec = levels.sparing(spec)  # so that an older node can read any spec that it supports
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
         return await self._transport.call("POST", "/api/jobs", body=body, key=key or _new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
-        """Send those files of a directory that the cluster lacks; the name to give as a specification's ``code``.
+        """Send those files of a directory that the cluster lacks. Returns the name to give as a
+        specification's ``code``.
 
         Raises:
             InvalidSpec: the directory cannot be read, or is over a limit.
@@ -140,7 +141,7 @@ class AsyncClient:
         return await self._transport.call("POST", _path(job_id, "stop"), key=key or _new_key())
 
     async def wait(self, job_id: str, timeout_s: float | None = None) -> Json:
-        """The job once it is COMPLETED, FAILED or CANCELLED; outages on the way are sat out.
+        """Wait until the job is COMPLETED, FAILED or CANCELLED, through any outages, and return it.
 
         Raises:
             TimeoutError: it was not finished within ``timeout_s`` (None: no bound).
@@ -197,7 +198,8 @@ class AsyncClient:
     async def download_file(
         self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
     ) -> int:
-        """Fetch one file that a script has written, whole or not at all; its size in bytes."""
+        """Fetch one file that a script has written, whole or not at all. Returns its size
+        in bytes."""
         source = _path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
@@ -220,9 +222,9 @@ class AsyncClient:
         )
 
     async def checkpoint_now(self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S) -> Json:
-        """Have a running job save a checkpoint, and wait for its commit; the checkpoint.
+        """Have a running job save a checkpoint, and wait for its commit. Returns the checkpoint.
 
-        Where the job ends meanwhile, its final checkpoint is the answer.
+        If the job ends meanwhile, its final checkpoint is returned.
 
         Raises:
             Conflict: the job does not run, saves no checkpoints, or ended without one.
@@ -254,7 +256,7 @@ class AsyncClient:
         """Forget a checkpoint; its files are deleted soon.
 
         Raises:
-            Conflict: it is the newest of a job that goes on, or another checkpoint or job needs it.
+            Conflict: it is the newest of an active job, or another checkpoint or job needs it.
         """
         path = _path(job_id, "checkpoints", str(step))
         await self._transport.call("DELETE", path, key=key or _new_key())
@@ -275,7 +277,7 @@ class AsyncClient:
         everything: bool = False,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> int:
-        """Fetch one plain, verified safetensors file; its size in bytes.
+        """Fetch one plain, verified safetensors file. Returns its size in bytes.
 
         Args:
             everything: the optimizer's tensors too, under the prefix ``optimizer.``.
@@ -357,7 +359,8 @@ class AsyncClient:
         return await self._transport.call("POST", "/api/cluster/leader", body=body)
 
     async def drain(self, node: str, *, undo: bool = False) -> Json:
-        """Have the ranks of ``node`` moved elsewhere after a whole step, or let it have some again; all nodes.
+        """Move the ranks of ``node`` elsewhere at a step boundary, or undo the drain. Returns all
+        nodes.
 
         Raises:
             NotFound: there is no such node.
@@ -375,7 +378,8 @@ class AsyncClient:
         """Begin to use what is new in the version that all nodes run by now; answers like ``cluster``.
 
         Raises:
-            Conflict: some node is not upgraded or not heard; the message names each, and what to do.
+            Conflict: some node is not upgraded or not reachable; the message names each, and what
+                to do.
         """
         return await self._transport.call("POST", "/api/cluster/upgrade")
 
@@ -390,14 +394,15 @@ class AsyncClient:
     # -- one call
 
     async def _delete(self, job_id: str, only: str, key: str | None) -> Json:
-        """DELETE alone means cancel or forget by the job's state: say which."""
+        """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
+        state."""
         return await self._transport.call(
             "DELETE", _path(job_id), params={"only": only}, key=key or _new_key()
         )
 
 
 def _answering(page: Json, job: Json, request: int, *, ended: bool) -> Json | None:
-    """The first checkpoint that answers a request for one; of a job that ended its final one does."""
+    """The first checkpoint that satisfies a checkpoint request; for an ended job, its final one."""
     rows: list[Json] = [row for row in page["checkpoints"] if row["status"] == "COMMITTED"]
     if page["saved_request"] >= request:
         return next((row for row in rows if row["save_request"] >= request), rows[-1])

@@ -1,4 +1,4 @@
-"""The client of the HTTP API: ``AsyncClient`` (``client_async``), and ``Client``, its synchronous face."""
+"""``Client``, the synchronous wrapper of ``AsyncClient`` (``asynchronous``)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ CLOSE_TIMEOUT_S = 5.0
 
 
 class Client:
-    """The synchronous face of ``AsyncClient``: the same methods, run in a loop thread of its own.
+    """The synchronous wrapper of ``AsyncClient``: the same methods, run in a loop thread of its
+    own.
 
     Safe to use from several threads and inside a running event loop (a notebook). Close it, or use ``with``.
     """
@@ -251,7 +252,7 @@ class Client:
 
 
 def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> _T:
-    """Do what is written for an ``AsyncClient`` with the one of ``client``, and wait for it."""
+    """Run async code with the ``AsyncClient`` behind ``client``, and wait for it."""
     return client._run(work(client._client))
 
 

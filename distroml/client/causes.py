@@ -35,7 +35,7 @@ def of_error(error: BaseException, url: str) -> str:
     if isinstance(cause, socket.gaierror):
         return f"its host is not known here: {cause.strerror}"
     if "status line" in str(error.__cause__).lower():
-        if "\\x15\\x03" in str(error.__cause__):  # an alert
+        if "\\x15\\x03" in str(error.__cause__):  # a TLS alert
             return f"it speaks TLS: write {_other_scheme(url)}"
         return (
             "what answers there does not speak HTTP; the port of the API is that of --http, not the one in "
@@ -57,13 +57,13 @@ def _of_tls(error: ssl.SSLError, url: str) -> str:
 
 
 def of_redirect(url: str, target: str) -> str:
-    """What is told of an address that sends its callers elsewhere."""
+    """Explain an address that answers with a redirect."""
     where = f" to {target[:200]!r}" if target else ""
     return f"{url} redirects{where}: name the address that answers itself, without a path."
 
 
 def of_answer(url: str, status: int, headers: Mapping[str, str], body: bytes) -> str:
-    """What is wrong with an answer that no node gave."""
+    """Explain a response that did not come from a node."""
     if b"plain HTTP request was sent to HTTPS port" in body:
         return f"{url} speaks TLS: write {_other_scheme(url)}"
     return (
@@ -75,7 +75,7 @@ def of_answer(url: str, status: int, headers: Mapping[str, str], body: bytes) ->
 def of_busy(
     status: int, headers: Mapping[str, str], answer: Mapping[str, object], body: bytes
 ) -> str:
-    """What a status says after which another node is asked."""
+    """Explain a status that makes the client try another node."""
     said = answer.get("detail") or answer.get("title")
     if said or NODE_HEADER in headers or not body:
         return f"HTTP {status}: {said or 'not now'}"

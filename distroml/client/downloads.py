@@ -47,7 +47,7 @@ async def download(
 
 
 async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
-    """What is at or below ``path``. Who asks for a link, such as ``last.ckpt``, wants what it leads to."""
+    """What is at or below ``path``. If that is a link, such as ``last.ckpt``, it is followed."""
     files: list[Json] = (await client.files(job_id, path or None))["files"]
     source = path
     if files and files[0]["path"] == path and files[0]["type"] == "link":
@@ -60,7 +60,7 @@ async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
 
 
 def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:
-    """Where the whole goes, and each of its files."""
+    """The destination of the download, and of each of its files."""
     target = Path(to).expanduser()
     if target.is_dir() or to.endswith("/"):
         target /= posixpath.basename(path)
@@ -100,4 +100,4 @@ def _make_place(file: Json, place: Path) -> None:
 
 def _make_executable(place: Path) -> None:
     mode = place.stat().st_mode
-    place.chmod(mode | (mode & 0o444) >> 2)  # for those who may read it
+    place.chmod(mode | (mode & 0o444) >> 2)  # executable for all who may read it

@@ -132,7 +132,8 @@ class Failover:
         self._retry_after_s = max(self._retry_after_s, min(retry_after_s, BACKOFF_CAP_S))
 
     def renew(self, deadline: float) -> None:
-        """The latest attempt works (a stream delivers): what follows starts after it, with a new deadline."""
+        """Record that the latest attempt works (a stream delivers): retries start at the next node,
+        with a new deadline."""
         self._start, self._attempts, self._deadline = self.index, 1, deadline
         self._failures.clear()
         self._retry_after_s = 0.0

@@ -1,7 +1,8 @@
 """The events of a job's stream as one node sends them: over a WebSocket, or as Server-Sent Events.
 
-A WebSocket shows within seconds that a node is dead. But many proxies, nginx with its defaults among them, ask the node for a
-plain answer instead; what comes then are the same events.
+A WebSocket shows within seconds that a node is dead. But many proxies, nginx with its defaults
+among them, ask the node for a plain answer instead; the node then sends the same events as
+Server-Sent Events.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def library() -> ModuleType:
 
 
 class NoWebSocket(Exception):
-    """Something on the way does not pass WebSockets on: the plain events are to be asked for."""
+    """A proxy does not forward WebSockets, so Server-Sent Events must be used."""
 
 
 async def websocket_events(
@@ -42,7 +43,7 @@ async def websocket_events(
     """Events until the node closes the stream.
 
     Raises:
-        NoWebSocket: the answer is another one, though no error.
+        NoWebSocket: the response is neither a WebSocket upgrade nor an error.
         aiohttp.ClientError: the stream was refused, or broke.
     """
     aiohttp = library()

@@ -38,7 +38,7 @@ class Submission:
     """What its user should know."""
 
     async def send(self, client: AsyncClient) -> Json:
-        """Upload the code and submit; the new job."""
+        """Upload the code and submit. Returns the new job."""
         try:
             return await self._send_once(client)
         except CodeMissing:  # the nodes that had taken it were lost in between
@@ -88,7 +88,8 @@ def prepare(
         package: the code, where it is packed already.
 
     Raises:
-        InvalidSpec: a field is wrong, the code is over a limit, or a file that the job names does not go along.
+        InvalidSpec: a field is wrong, the code is over a limit, or a file that the job names is not
+            shipped.
     """
     document = with_shorthands_expanded(described)
     validated(document)
@@ -123,12 +124,13 @@ def _packed(document: Json, beside: Path, script_file: str) -> Package | None:
 
 
 def words_of(text: str) -> list[str]:
-    """What was given as one word: a file, which may have spaces in its name, or a whole command."""
+    """Split a single string into words. It is either a file, whose name may have spaces, or a whole
+    command."""
     return [text] if os.path.exists(text) else command_of(text)
 
 
 def job_name(title: str) -> str:
-    """The name for a job that is nearest to that of a script or function."""
+    """The valid job name closest to the name of a script or function."""
     name = re.sub(r"[^A-Za-z0-9._]+", "-", title)[:MAX_DERIVED_NAME_CHARACTERS]
     return name.strip("._-") or "job"
 
@@ -157,7 +159,8 @@ def _script_index(words: Sequence[str]) -> int | None:
 
 
 def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bool = False) -> str:
-    """The path by which ranks find a file: relative if it goes along, so that they run what was submitted."""
+    """The path by which ranks find a file: relative if it is shipped, so that they run what was
+    submitted."""
     is_absolute = os.path.isabs(typed)
     if package is None:
         if is_absolute:

@@ -39,7 +39,8 @@ DEFAULT_TIMEOUT_S = 30.0
 IDLE_TIMEOUT_S = 6.0
 """A node that sends nothing for this long is passed over; the call goes on elsewhere."""
 RESUME_PAUSE_S = 0.05
-"""Least time between two connections of a stream, so that a node which drops it at once is not stormed."""
+"""Minimum time between two connections of a stream, so that a node which drops it at once is not
+flooded."""
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 END_EVENT = "end"
 PROBLEM_PREFIX = "/problems/"
@@ -131,7 +132,8 @@ class Transport:
         raise failover.error(f"{method} {path}", key)
 
     async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
-        """PUT bytes to the node that answered last. Where that one is Unavailable, the next call begins with another."""
+        """PUT bytes to the node that answered last. If that one is Unavailable, the next call
+        begins with another."""
         index = self._preferred
         attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
         headers = {"Content-Type": "application/octet-stream"}
@@ -155,7 +157,7 @@ class Transport:
     async def download(
         self, path: str, target: Path, *, params: Params | None = None, timeout_s: float
     ) -> int:
-        """Fetch a file, from another node anew where one breaks off; its size in bytes.
+        """Fetch a file, restarting on another node if one fails midway. Returns its size in bytes.
 
         ``target`` appears whole or not at all.
 
@@ -309,8 +311,9 @@ class Transport:
 def note_sent() -> aiohttp.TraceConfig:
     """Has each request add its method to its ``trace_request_ctx``, a set, once it was sent to anybody.
 
-    aiohttp sends what is idempotent anew where a kept connection turns out to be closed. So a connection that is refused does
-    not mean that nothing was done: the node may have died of the first one.
+    aiohttp resends an idempotent request if a keep-alive connection turns out to be closed. So a
+    refused connection does not mean that nothing happened: the node may have died after receiving
+    the first attempt.
     """
 
     async def sent(_: Any, context: Any, request: Any) -> None:

@@ -1,4 +1,5 @@
-"""A directory as a package of code: what is ignored (``ignoring``), what goes along (``selection``), and its hashes (``package``).
+"""A directory as a package of code: what is ignored (``ignoring``), what is shipped
+(``selection``), and its hashes (``package``).
 
 ``upload`` brings it to a node. How nodes keep it belongs to ``runtime.blobs``.
 """

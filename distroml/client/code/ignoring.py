@@ -36,7 +36,7 @@ class Patterns:
     """The lines of a file like ``.gitignore``.
 
     Raises:
-        InvalidSpec: a line is no pattern.
+        InvalidSpec: a line is not a valid pattern.
     """
 
     def __init__(self, file: Path) -> None:
@@ -56,7 +56,8 @@ class Patterns:
         self._negated = [line[1:].rstrip(" /") for line in lines if line.startswith("!")]
 
     def ignores(self, path: str) -> bool | None:
-        """False where a line with ``!`` brings it back, None where no line is about it."""
+        """Whether a path is ignored: False if a ``!`` line re-includes it, None if no line
+        matches."""
         return self._spec.check_file(_composed(path)).include
 
     def may_bring_back_from(self, directory: str) -> bool:
@@ -77,7 +78,8 @@ def _may_match_below(pattern: str, directory: str) -> bool:
 
 
 def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
-    """What git ignores in a directory; None where git is not installed, has no repository there, or ignores all of it.
+    """What git ignores in a directory; None if git is not installed, has no repository there, or
+    ignores all of it.
 
     Args:
         prefix: the directory's own path.
@@ -112,7 +114,8 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
 
 
 def read_from_gitignore(file: Path, prefix: str, outer: Ignored) -> Ignored:
-    """What git would ignore below ``prefix``, where it cannot be asked: the nearest file that speaks of a path decides."""
+    """What git would ignore below ``prefix``, for when git cannot be asked: the nearest file that
+    matches a path decides."""
     patterns = Patterns(file)
 
     def ignored(path: str) -> bool:

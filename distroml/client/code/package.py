@@ -69,7 +69,7 @@ class Package:
             raise _changed(entry)
 
     def notes(self) -> list[str]:
-        """What goes along and what does not, for people."""
+        """Notes for the user on what is shipped and what is left out."""
         count = sum(1 for entry in self.tree.entries if entry.blob)
         lines = [f"Code: {files_and_size(count, self.tree.size_bytes)}, from {self.root}"]
         for reason in Reason:
@@ -87,10 +87,10 @@ class Package:
 
 
 def pack(directory: str | os.PathLike[str]) -> Package:
-    """Select and hash what goes along of a directory.
+    """Select and hash the files of a directory that are shipped.
 
     Raises:
-        InvalidSpec: it is no directory, is over a limit, or has a file that cannot be read.
+        InvalidSpec: it is not a directory, is over a limit, or has a file that cannot be read.
     """
     root = Path(os.path.realpath(os.path.expanduser(directory)))
     if not os.path.isdir(root):
@@ -127,7 +127,8 @@ def _check(root: Path, found: Selection) -> None:
 
 
 def _largest(weights: Mapping[str, int], below: str = "") -> list[tuple[str, int]]:
-    """The heaviest entries of a directory; where nearly all of one is in a single folder of it, that folder."""
+    """The largest entries of a directory. If one subfolder makes up nearly all of an entry, it is
+    named instead."""
     totals: Counter[str] = Counter()
     for path, weight in weights.items():
         if path.startswith(below):

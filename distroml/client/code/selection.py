@@ -1,4 +1,5 @@
-"""Which files of a directory go along with a job, and why the others do not. No file's contents are read here."""
+"""Which files of a directory are shipped with a job, and why the others do not. No file's contents
+are read here."""
 
 from __future__ import annotations
 
@@ -52,7 +53,7 @@ _MARKS: Final = {
     "CACHEDIR.TAG": Reason.CACHE,
     "raft/lock": Reason.NODE,
 }
-"""What a directory is, whatever it is called, where it has this in it."""
+"""Marker files that identify a kind of directory, whatever its name."""
 
 
 class Selection(NamedTuple):
@@ -71,7 +72,7 @@ class Selection(NamedTuple):
 
 
 class _Scope(NamedTuple):
-    """What a directory hands down to those in it."""
+    """What a directory's subdirectories inherit."""
 
     ignored: Ignored = lambda _: False
     has_git: bool = False
@@ -158,7 +159,8 @@ class _Walk:
         return scope.excluded or (Reason.GIT if scope.ignored(path) else None)
 
     def _link(self, path: str, scope: _Scope) -> None:
-        """One that stays inside remains a link. What another one leads to goes in its place, since nodes do not have that."""
+        """Keep a link that stays inside the code. Replace any other with its target, which the
+        nodes do not have."""
         link = self._root / path
         target = Path(os.path.realpath(link))
         if not os.path.exists(link):

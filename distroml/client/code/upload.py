@@ -16,7 +16,8 @@ SLOWEST_BYTES_PER_S: Final = 1024**2
 
 
 async def upload(transport: Transport, package: Package) -> str:
-    """The package's name, once the cluster has all of it. Where a node breaks off, the next one is sent what it lacks."""
+    """Upload a package and return its name. If a node fails midway, the next one is sent what it
+    lacks."""
     trouble = ""
     for _ in range(ATTEMPTS_PER_NODE * len(transport.urls)):
         answer = await _announce(transport, package)

@@ -71,11 +71,13 @@ class Job(Generic[_Result]):
         return self.describe()["status"] in TERMINAL
 
     def wait(self, timeout: float | None = None) -> str:
-        """Wait until it has ended, at most ``timeout`` seconds (then TimeoutError); its status."""
+        """Wait until it has ended, at most ``timeout`` seconds (then TimeoutError), and return its
+        status."""
         return shown_status(self._ended(timeout))
 
     def result(self, timeout: float | None = None) -> _Result:
-        """Wait for what the function returned on rank 0; of a script, the last value of each metric.
+        """Wait for what the function returned on rank 0; for a script, the last value of each
+        metric.
 
         Raises:
             Exception: what the function raised, with the traceback on the node as its cause.
@@ -136,7 +138,8 @@ class Job(Generic[_Result]):
     def download(
         self, path: str, target: str | os.PathLike[str] = ".", *, force: bool = False
     ) -> Path:
-        """Copy a file or directory of the job to ``target``, or into it if that is a directory; where it is now.
+        """Copy a file or directory of the job to ``target``, or into it if that is a directory.
+        Returns the new path.
 
         Args:
             force: replace files that exist.
@@ -147,7 +150,7 @@ class Job(Generic[_Result]):
         ).target
 
     def stop(self) -> None:
-        """Ask it to end, unless it has: a script gets SIGTERM, and time to save."""
+        """Ask it to end, unless it already has: a script gets SIGTERM, and time to save."""
         try:
             self._client.stop(self.id)
         except Conflict:
@@ -155,7 +158,7 @@ class Job(Generic[_Result]):
                 raise
 
     def cancel(self) -> bool:
-        """End it now; False where it had completed or failed before."""
+        """End it now; False if it had already completed or failed."""
         try:
             self._client.cancel(self.id)
         except Conflict:

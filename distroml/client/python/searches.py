@@ -17,14 +17,15 @@ class Study(Protocol):
 
     @property
     def ask(self) -> Callable[..., Any]:
-        """Gives a new trial. It gets an argument only where the space has distributions: those, by name."""
+        """Return a new trial. If the space has distributions, they are passed by name as the only
+        argument."""
 
     def tell(self, trial: Any, value: float, /) -> object:
-        """Take the value of a trial; NaN where it has failed."""
+        """Take the value of a trial; NaN if it has failed."""
 
 
 class Proposal(NamedTuple):
-    """Parameters to try, and whom to tell what they gave."""
+    """Parameters to try, and the callback for their result."""
 
     params: dict[str, Any]
     tell: Callable[[float], None] = lambda _: None
@@ -34,7 +35,7 @@ def proposals(space: Space, study: Study | None) -> Iterator[Proposal]:
     """The parameters of trial after trial; a study is asked only when the next ones are wanted.
 
     Raises:
-        InvalidSpec: the space is none, or needs a study.
+        InvalidSpec: the space is invalid, or needs a study.
     """
     if study is not None and callable(space):
         return _asked(study, study.ask, space)

@@ -27,14 +27,14 @@ Script = str | os.PathLike[str]
 
 
 class Options(TypedDict, total=False):
-    """What may be said of a job. Those without a description are the fields of a job specification."""
+    """A job's options. Those without a description are the fields of a job specification."""
 
     workers: int
     min_workers: int
     nodes: int
     name: str
     code: str | os.PathLike[str] | None
-    """The directory that goes along; default: the current one. None: no files."""
+    """The directory that is shipped; default: the current one. None: no files."""
     env: Mapping[str, str | int | float]
     secrets: Sequence[str]
     environment: str | os.PathLike[str]
@@ -57,17 +57,19 @@ def submit(
 @overload
 def submit(target: Callable[..., _Result], /, *args: Any, **options: Any) -> Job[_Result]: ...
 def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
-    """Run a script or a function on each worker of a new job, as under torchrun. The current directory goes along.
+    """Run a script or a function on each worker of a new job, as under torchrun. The current
+    directory is shipped with it.
 
     >>> job = distroml.submit("train.py", "--lr", 0.1, workers=4)
     >>> job = distroml.submit(train, lr=0.1, workers=4)
     >>> job.result()
 
     Args:
-        target: a file, a command, or a function, which may be one of a notebook's cell.
+        target: a file, a command, or a function, which may be defined in a notebook.
         args: its arguments.
-        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart, keep, standby, max_restarts,
-            time_limit_s, priority, url and quiet are about the job. Other keywords are arguments of the function.
+        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
+            keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
+            Other keywords are arguments of the function.
 
     Raises:
         InvalidSpec: something is wrong with the job; it was not submitted.
@@ -167,7 +169,8 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
 def _check_no_clash(
     function: Callable[..., Any], args: Sequence[Any], options: Sequence[str]
 ) -> None:
-    """``workers=4`` may as well be meant for a function that has such a parameter, unless it has its value otherwise."""
+    """Reject an option like ``workers=4`` that could also be meant for an unbound parameter of the
+    function."""
     if not inspect.isfunction(function):
         return
     for name in list(inspect.signature(function).parameters)[len(args) :]:

@@ -27,7 +27,7 @@ class Trial:
 
     params: dict[str, Any]
     value: float
-    """NaN where it has failed."""
+    """NaN if the trial failed."""
     job: Job[Any]
     error: Exception | None = None
 
