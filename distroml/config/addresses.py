@@ -41,7 +41,7 @@ class Place(Struct, frozen=True, kw_only=True):
 
 
 def place_of(settings: NodeSettings) -> Place:
-    """Who this node is among which others.
+    """Determine this node's identity and its peers.
 
     Raises:
         ConfigError: the lists, names or addresses are malformed or contradict each other.
@@ -168,7 +168,7 @@ def _own_name(settings: NodeSettings, voters: dict[str, Address], *, named: bool
 
 
 def _check_others(me: str, voters: dict[str, Address], listen: Address) -> None:
-    """Refuse what would have this node take itself for another one."""
+    """Refuse settings under which this node would mistake itself for a peer."""
     for name, at in voters.items():
         if name != me and is_wildcard(at.host) and at.port == listen.port:
             raise ConfigError(
@@ -235,7 +235,8 @@ def _check_host(host: str) -> None:
 
 
 def reachable(address: Address, host: str) -> Address:
-    """The address as others see it: a wildcard is not one, ``host`` then is, or else the name of this machine."""
+    """The address as others see it. A wildcard is replaced by ``host``, or else by this machine's
+    name."""
     if not is_wildcard(address.host):
         return address
     return Address(socket.gethostname() if is_wildcard(host) else host, address.port)
@@ -274,7 +275,7 @@ def http_url_of(text: str, http: Address, host: str) -> str:
 
 
 def check_loopback(field: str, address: Address | None, insecure: bool) -> None:
-    """Raises ConfigError where strangers could reach what is not guarded against them."""
+    """Raise ConfigError if an unprotected listener would be reachable from other machines."""
     if address is None or insecure or is_loopback(address.host):
         return
     raise ConfigError(

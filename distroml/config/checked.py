@@ -90,7 +90,8 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> NodeConfig:
 
 
 def _as_it_lived(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSettings:
-    """An env file's quotes are no part of a cluster's id, unless this node has already lived by it with them."""
+    """Strip an env file's quotes from the cluster id, unless this node has already run with the
+    quoted id."""
     given = environ.get(f"{ENV_PREFIX}CLUSTER_ID", settings.cluster_id)
     if given == settings.cluster_id or unwrapped(given) not in ("", settings.cluster_id):
         return settings
@@ -195,7 +196,8 @@ def reconciler_settings(settings: NodeSettings) -> ReconcilerSettings:
 
 
 def _with_name(settings: NodeSettings) -> NodeSettings:
-    """The settings with the name that a node has of itself, unless it was given one or is named for its address."""
+    """The settings with the node's default name, unless it was given one or is named after its
+    address."""
     is_named_by_address = settings.peers and "=" not in settings.peers
     if settings.name or is_named_by_address:
         return settings
@@ -270,7 +272,7 @@ def _secrets_dir(given: str, data_dir: Path) -> Path:
             f"secrets_dir '{given}' is not a directory; it has one file for each secret, named as the secret is.",
             field="secrets_dir",
         )
-    return path.absolute()  # links stay: secrets are rotated by changing one
+    return path.absolute()  # keep symlinks: secrets are rotated by repointing one
 
 
 def _path(value: str) -> Path | None:

@@ -1,4 +1,5 @@
-"""What the addresses in ``--peers`` are on this very machine: a host often knows itself by other ones than others do."""
+"""Matches the addresses in ``--peers`` to this machine, which often knows itself by different ones
+than its peers do."""
 
 from __future__ import annotations
 
@@ -10,7 +11,8 @@ from distroml.consensus.peers import Address
 
 
 def find(listen: Address, voters: Mapping[str, Address]) -> str | None:
-    """The name of the one voter that is reached where this node listens; None where none is, or several may be.
+    """The name of the one voter that is reached where this node listens; None if none is, or
+    several may be.
 
     A wildcard stands for all addresses of this machine.
     """
@@ -29,10 +31,10 @@ def find(listen: Address, voters: Mapping[str, Address]) -> str | None:
 
 
 def to_listen_at(own: Address, others: Iterable[Address]) -> Address:
-    """Where a voter listens of which only the address for others is known.
+    """The listen address of a voter for which only the advertised address is known.
 
-    That is all of this machine where others could not get there otherwise: the host's own name stands for a loopback address, as
-    on Debian, or the address is that of a service or a gateway in front of it.
+    It is the wildcard if peers could not reach it otherwise: the host's own name resolves to a
+    loopback address, as on Debian, or the address is that of a service or a gateway in front of it.
     """
     if is_loopback(own.host):
         return own  # there is no other way to read that
@@ -51,7 +53,7 @@ def _is_here(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is this machine by its very words."""
+    """Whether a host is literally a loopback name or address, without resolving it."""
     if host == "localhost":
         return True
     try:
@@ -61,7 +63,7 @@ def is_loopback(host: str) -> bool:
 
 
 def addresses_of(host: str) -> frozenset[str]:
-    """What a name stands for here; nothing where it is not known."""
+    """The addresses that a name resolves to here; empty if it is unknown."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -70,7 +72,7 @@ def addresses_of(host: str) -> frozenset[str]:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether a host is no address at which others reach anything, but stands for all of a machine."""
+    """Whether a host is a wildcard address, such as 0.0.0.0."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:

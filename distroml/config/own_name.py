@@ -1,4 +1,5 @@
-"""The name of a node that was given none: its data directory knows who it is, and a new one is named for the host.
+"""The default name of a node: the one stored in its data directory, or the host's name for a new
+directory.
 
 The name of a host may change while the node stays the same: in a container it is by default the container's id. So what
 counts is the directory, unless it is a copy: then there could be two nodes of one name.
@@ -18,7 +19,7 @@ _CONTAINER = re.compile(r"[0-9a-f]{12}")
 _POD = re.compile(
     r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII
 )
-"""Kubernetes names the pods of a Deployment for it, its template and themselves."""
+"""Kubernetes names the pods of a Deployment with its name, a template hash and a random suffix."""
 
 
 def host_name() -> str:
@@ -27,7 +28,7 @@ def host_name() -> str:
 
 
 def name_for(directory: Path, record: Record | None, host: str, original: str) -> str:
-    """Who a node with this data directory is on this host.
+    """The name of a node with this data directory on this host.
 
     Args:
         original: what ``original_of`` says of the directory now.
@@ -49,7 +50,7 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
 
 
 def series(host: str) -> str | None:
-    """Of a host name that is made anew with each container: what its successors have in common; None for others."""
+    """The stable part of a host name that is generated for each container; None for other names."""
     if _CONTAINER.fullmatch(host):
         return "container"
     pod = _POD.fullmatch(host)
@@ -59,7 +60,7 @@ def series(host: str) -> str | None:
 def usual_directory(home: Path, host: str, cluster_id: str) -> Path:
     """The data directory in ``home`` of a node that was told neither its name nor a directory.
 
-    A container that was made anew goes on with the one that its predecessor used last.
+    A recreated container reuses the one that its predecessor used last.
     """
     own, kind = home / host, series(host)
     if kind is None or own.exists() or not home.is_dir():

@@ -15,7 +15,8 @@ from msgspec import Meta, Struct
 
 ENV_PREFIX = "DISTROML_"
 OTHER_VARIABLES = frozenset({"DISTROML_CONFIG", "DISTROML_URL"})
-"""Variables with our prefix that are no settings: the settings file, and what the command line talks to."""
+"""Variables with our prefix that are not settings: the settings file, and what the command line
+talks to."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,6 +1,6 @@
 """Where settings come from: flags over ``DISTROML_*`` variables over a TOML file over defaults.
 
-Each value is read as people and env files write it, whatever source it is of.
+Each value is read as people and env files write it, whatever its source.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
 def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
     """A path as a shell would have understood it: without an env file's quotes, and with variables filled in.
 
-    One that exists exactly as it is spelled is meant so: it may hold the data of this node.
+    A path that exists exactly as written is taken literally: it may hold this node's data.
 
     Raises:
-        ConfigError: a variable in it is not set, or it has what was not meant as part of it.
+        ConfigError: a variable in it is not set, or it contains stray characters.
     """
     if text and os.path.lexists(os.path.expanduser(text)):
         return text
@@ -142,7 +142,7 @@ def _plain_name(variable: str) -> str:
 
 
 def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
-    """The texts among the values as what their settings take; without empty ones that mean that nothing is set."""
+    """Convert text values to their settings' types, dropping empty ones that mean "not set"."""
     found: dict[str, Any] = {}
     for name, value in values.items():
         kind = _TYPES.get(name)
@@ -154,7 +154,7 @@ def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]
             meant_so: Any = path_of(value, name, environ)
         else:
             meant_so = _typed(source, name, unwrapped(value), kind)
-        # an empty flag takes back what the file says
+        # An empty flag clears the file's value.
         if meant_so != "" or (_DEFAULTS[name] == "" and source != _ENVIRONMENT):
             found[name] = meant_so
     return found

@@ -1,7 +1,8 @@
 """The environments of a node: each is made by one process, counts once it is whole, and stays while somebody uses it.
 
-An environment cannot be made elsewhere and renamed, since its files have its path in them. So a mark says that it is whole,
-and a lock beside it is held alone by who makes or removes it, and shared by those who use it.
+An environment cannot be made elsewhere and renamed, since its files have its path in them. So a
+mark says that it is whole, and a lock beside it is held exclusively to create or remove it, and
+shared to use it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) 
 
 
 def outdated(used_at: Mapping[Path, float], now: float) -> list[Path]:
-    """Those that make room for one more."""
+    """The environments to evict to make room for one more."""
     newest = sorted(used_at, key=lambda one: -used_at[one])[: KEPT_ENVIRONMENTS - 1]
     return [one for one, at in used_at.items() if one not in newest or now - at > KEPT_S]
 

@@ -36,7 +36,8 @@ _ERROR: Final = re.compile(r"^\s*(?:ERROR:|error:|×) (.*)", re.MULTILINE)
 
 
 class Unmet(Exception):
-    """An environment's files ask for what cannot be had. Its text goes on from the file's name, and says what to do."""
+    """An environment's files ask for what cannot be had. Its message follows the file's name, and
+    says what to do."""
 
     def named(self, file: str, node: str) -> DistroMLError:
         """The error of the job."""
@@ -44,14 +45,14 @@ class Unmet(Exception):
 
 
 class Hindered(Unmet):
-    """The same, where another try may succeed."""
+    """Like ``Unmet``, but a retry may succeed."""
 
     def named(self, file: str, node: str) -> DistroMLError:
         return Unavailable(super().named(file, node).detail, field="environment")
 
 
 def other_python(wanted: str) -> Unmet:
-    """Something is not for the node's Python."""
+    """The error for a requirement that does not support the node's Python."""
     return Unmet(
         f"needs another Python version ({wanted}) than the node's {platform.python_version()}. Choose versions for that "
         "one, or name another interpreter in script"
@@ -67,10 +68,10 @@ def other_torch(present: str) -> Unmet:
 
 
 def diagnose(output: str, exit_code: int, torch: str) -> Unmet:
-    """What an installer failed of.
+    """Work out why an installer failed.
 
     Args:
-        torch: the node's version, to which the installer was held.
+        torch: the node's version, to which the installer was pinned.
     """
     text = " ".join(output.split())  # uv wraps its lines
     if exit_code < 0:
@@ -116,7 +117,8 @@ def _unresolved(text: str, torch: str) -> Unmet | None:
 
 
 def _is_ignored(requirement: str, text: str) -> bool:
-    """Whether pip passed over what is required for its Python; it lists such versions with any failure."""
+    """Whether pip skipped the requirement because of its Python version; pip lists skipped versions
+    with any failure."""
     version = re.search(r"[=>~]=([\w.]+)", requirement)
     if version is None:
         return "(from versions: none)" in text

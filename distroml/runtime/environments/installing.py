@@ -19,7 +19,7 @@ from distroml.runtime.environments.locked import requirements_of
 from distroml.runtime.environments.recipe import Kind, Recipe
 
 KEPT_LINES = 400
-"""The last ones of an installer, in which the cause of its failure is looked for."""
+"""Trailing lines of an installer's output that are searched for the cause of a failure."""
 _PLAIN: Final = {
     "NO_COLOR": "1",
     "PYTHONUNBUFFERED": "1",
@@ -35,7 +35,7 @@ _ELSEWHERE: Final = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "UV_S
 
 
 def find_uv() -> str | None:
-    """Among the commands of the node's packages, or on its ``PATH``."""
+    """Find uv among the commands of the node's packages, or on its ``PATH``."""
     return shutil.which("uv", path=sysconfig.get_path("scripts")) or shutil.which("uv")
 
 
@@ -98,7 +98,8 @@ class Installation:
         return exported
 
     def _list(self, name: str, lines: list[str]) -> str:
-        """Write a file for installers. Its path is relative, because uv parts some at spaces."""
+        """Write a file for installers. Its path is relative, because uv splits some paths at
+        spaces."""
         (self._folder / name).write_text("\n".join(lines) + "\n", encoding="utf-8")
         return f"../{name}"
 

@@ -26,7 +26,7 @@ _STAND_IN = "STAND-IN"
 
 
 def node_folders() -> list[str]:
-    """Where the node's packages are installed, in the order in which they count."""
+    """Where the node's packages are installed, in order of precedence."""
     own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     return [folder for folder in (*own, *site.getsitepackages()) if os.path.isdir(folder)]
 
@@ -38,7 +38,7 @@ def node_fingerprint() -> list[str]:
 
 
 def node_packages() -> dict[str, Distribution]:
-    """By their normalized names."""
+    """The node's packages, by normalized name."""
     found: dict[str, Distribution] = {}
     for one in distributions(path=node_folders()):
         if names := one.metadata.get_all("Name"):  # an interrupted install leaves some without
@@ -66,7 +66,7 @@ def create(folder: Path) -> None:
 
 @contextlib.contextmanager
 def stand_ins(folder: Path, packages: dict[str, Distribution]) -> Iterator[None]:
-    """For a while have the node's packages look as if they were installed in the environment.
+    """Temporarily make the node's packages look as if they were installed in the environment.
 
     uv follows no ``.pth`` file, so it would download them all again. A stand-in has metadata and no files: where another
     version is needed, uv removes nothing but the stand-in.

@@ -27,7 +27,7 @@ def requirements_of(file: Path, present: Mapping[str, str]) -> list[str]:
         present: versions of the node's packages, by name.
 
     Raises:
-        Unmet: it is no lock file, or none for this node.
+        Unmet: it is not a lock file, or not one for this node.
     """
     try:
         selected = list(pylock.Pylock.from_dict(tomllib.loads(file.read_text("utf-8"))).select())

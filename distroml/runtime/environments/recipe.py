@@ -33,7 +33,7 @@ _BEFORE_PATH: Final = re.compile(r"^([\w.-]+\s*(\[.*?\])?\s*@\s*)?(file:)?")
 _LOOKS_LIKE_PATH: Final = re.compile(r"^\.|/|\.(whl|zip|tar\.gz)$")
 _TORCH_BY_ADDRESS: Final = re.compile(r"^torch\s*(\[.*\])?\s*@|(^|/)torch-\d[^/]*\.whl", re.I)
 _PATH_KEYS: Final = frozenset({"path", "directory", "editable", "virtual", "registry"})
-"""Under which lock files name something on the disk."""
+"""The keys under which lock files name local paths."""
 
 
 class Kind(Enum):
@@ -59,7 +59,7 @@ class Recipe:
         self.texts: dict[Path, str] = {}
         """The files that installers read, by their path in the code."""
         self.dependencies: list[str] = []
-        """Of a project."""
+        """A project's dependencies."""
         self._local: set[Path] = set()
         """Wheels, folders of wheels and source trees in the code."""
         if self.kind is Kind.REQUIREMENTS:
@@ -70,7 +70,7 @@ class Recipe:
             self._read_lock()
 
     def digests(self) -> dict[str, str]:
-        """Of each file that has a say in what is installed."""
+        """The digest of each file that affects what is installed."""
         hashes = {path: blake3().update_mmap(self._code_dir / path) for path in self._local_files()}
         hashes |= {path: blake3(text.encode()) for path, text in self.texts.items()}
         return {str(path): one.hexdigest() for path, one in hashes.items()}
@@ -125,7 +125,8 @@ class Recipe:
         option = _OPTION_WITH_PATH.search(line)
         named = _BEHIND_PATH.sub("", _BEFORE_PATH.sub("", option[1] if option else line)).strip()
         if named and (option or _LOOKS_LIKE_PATH.search(named)):
-            # Installers take some paths from the file, and some from their working directory.
+            # Installers resolve some paths relative to the file, and some relative to their working
+            # directory.
             self._note_local(_beside(file, named))
             self._note_local(_beside(Path(), named))
 

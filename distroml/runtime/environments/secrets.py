@@ -22,13 +22,14 @@ MAX_SECRET_BYTES = 64 * 1024
 def look_up(
     directory: Path, names: Iterable[str] | None = None, environ: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """Those of ``names`` that this node has, or all that it has. A variable counts more than a file."""
+    """Those of ``names`` that this node has, or all that it has. A variable takes precedence over a
+    file."""
     variables = {name: value for key, value in environ.items() if (name := _secret_in(key))}
     if names is None:
         names = [*variables, *(path.name for path in directory.glob("*"))]
     found = {}
     for name in names:
-        with contextlib.suppress(OSError, Unreadable):  # the worker tells why
+        with contextlib.suppress(OSError, Unreadable):  # the worker reports why
             found[name] = _checked(variables.get(name) or _read(_file_of(directory, name)))
     return found
 
@@ -85,7 +86,8 @@ def _read(file: Path) -> str:
 
 
 def _checked(text: str) -> str:
-    """A value without the line end that editors and ``echo`` add; one of several lines, such as a key, keeps it."""
+    """A value without the line end that editors and ``echo`` add; a multi-line value, such as a
+    key, keeps it."""
     line = text.rstrip("\r\n")
     if not line:
         raise Unreadable("it is empty")

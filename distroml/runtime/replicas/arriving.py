@@ -1,7 +1,8 @@
 """A file that comes in parts, in order, and is verified while it comes. No I/O.
 
-A shard's header has the hash of each piece that follows, and is itself what the log's manifest vouches for: so a wrong
-byte is noticed at the end of its piece, and only from the beginning of that piece must be asked anew, of somebody else.
+A shard's header has the hash of each piece, and the committed manifest has the header's hash. So a
+wrong byte is detected at the end of its piece, and the transfer resumes at the start of that piece,
+from another node.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from distroml.runtime.replicas.wire import File
 
 
 class Differs(Exception):
-    """Bytes are others than those that were committed; says which, and the hashes."""
+    """The bytes differ from those committed; the message says which, and gives the hashes."""
 
 
 class Arriving:
@@ -53,7 +54,7 @@ class Arriving:
         """Take the bytes that follow.
 
         Raises:
-            Differs: it is not what should be there; ``rewind`` before the next.
+            Differs: the bytes are wrong; call ``rewind`` before feeding more.
         """
         view = memoryview(data)
         while view:
@@ -61,7 +62,7 @@ class Arriving:
             view = view[taken:]
 
     def rewind(self) -> int:
-        """Forget what is not verified; the byte from which on it must be sent again."""
+        """Discard unverified bytes, and return the offset from which to resend."""
         self.at = self._safe
         self._digest = self._new_digest()
         if self._header is not None:

@@ -1,8 +1,9 @@
 """Gathers the files of a committed checkpoint on this node: for its workers before a restore, for the API after damage.
 
-The manifest comes first, by the hash in the log; all else by the hashes in the manifest. A copy here that is found to be
-broken is replaced by another node's. Only where every node that may have a good one was asked and has none is the
-checkpoint corrupt, since that is for good; else it is said to be away, and asked for again by whoever needs it.
+The manifest comes first, by the hash in the log; all else by the hashes in the manifest. A copy
+here that is found to be broken is replaced by another node's. Marking a checkpoint corrupt is
+permanent, so it happens only if every node that may have a good copy was asked and has none;
+otherwise it is reported as away, and asked for again by whoever needs it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from distroml.runtime.replicas.wire import ABSENT, File
 PATIENCE_S = 10.0
 """How long nodes that are away are waited for in one go: they may just be starting again."""
 COMPLETE_PATIENCE_S = 5.0
-"""The same where all nodes say that they have nothing: copies are replaced, too."""
+"""The same if all nodes report no copy: one may be in the middle of being replaced."""
 RETRY_S = 0.5
 MAX_NAMED = 8
 """Most nodes that an error lists."""
@@ -149,7 +150,8 @@ class Bringer:
                 await self._fetcher.fetch(file, replace=bool(broken))
                 return
             except NoGoodCopy as error:
-                near = self._neighbours()  # of now: who came meanwhile was not asked
+                # Refreshed, since a node that joined meanwhile was not asked.
+                near = self._neighbours()
                 silent = near.may_have - error.without
                 may_come = bool(silent) or not near.complete
                 if may_come:

@@ -54,7 +54,7 @@ class ClusterStore:
         """Who was found to have a file, and its size there."""
 
     def start(self) -> None:
-        """Take questions from threads from now on."""
+        """Start accepting calls from other threads."""
         self._loop = asyncio.get_running_loop()
 
     # --- here first --------------------------------------------------------------------------------------------

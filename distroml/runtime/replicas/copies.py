@@ -21,10 +21,11 @@ from distroml.runtime.replicas.upkeep import Upkeep
 from distroml.runtime.replicas.wire import ABSENT, File
 
 LEFT_S = 600.0
-"""For how long a learner that said goodbye may be back with all it had: hosts are restarted in good order, too.
+"""How long a learner that left cleanly is expected back with its files: its host may just be
+rebooting.
 
-Not less than that after this node began: where all were stopped, the others may only be slower to begin again. Voters
-are part of the cluster for good, and may always be back.
+The wait also runs from this node's start: after a full shutdown, the others may just be slower to
+start. Voters are permanent members and may always return.
 """
 
 _log = logging.getLogger(__name__)
@@ -93,7 +94,7 @@ class Copies:
         self.own.close()
 
     def neighbours(self) -> Neighbours:
-        """The other nodes by the log."""
+        """The other nodes according to the log."""
         others = dict(self._state().nodes)
         own = others.pop(self._node, None)
         draining = own is not None and own.status is NodeStatus.DRAINING

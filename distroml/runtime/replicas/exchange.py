@@ -1,8 +1,8 @@
-"""Questions about copies to other nodes, and their answers, over the bulk lane of the peer links.
+"""Requests and replies about copies, over the bulk lane of the peer links.
 
-Each question has a number and a time in which something must be heard of it, and a longer one in which it must get on: a
-node whose disk hangs is alive, and would be waited for without end. A link that breaks ends all that is open with that
-peer. Answering is bounded too: whoever asks for more at once than is answered hears that, and tries again.
+Each request has an id, a timeout for any sign of life, and a longer one for progress: a node with a
+hung disk is alive and would otherwise be awaited forever. A broken link fails all open requests to
+that peer. Serving is bounded too: requests beyond the limit are refused, and the peer retries.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ STALLED_S = 20.0
 MAX_ANSWERING = 256
 """Most questions, of all peers together, that are being answered at a time."""
 UNANSWERED = 0
-"""Stands for the number of a message whose sender waits for nothing; no question has it."""
+"""The id of a message that expects no reply; no request uses it."""
 
 _log = logging.getLogger(__name__)
 _A = TypeVar("_A", bound=Struct)
@@ -67,7 +67,7 @@ class Links(Protocol):
 
 
 class Answers(Protocol):
-    """Answers the questions of peers. They are told what it raises."""
+    """Serves the requests of peers. Exceptions are sent back to them."""
 
     async def holds(self, files: tuple[File, ...]) -> tuple[int, ...]: ...
     async def part(self, path: str, offset: int, length: int) -> tuple[bytes, int]: ...
@@ -86,11 +86,11 @@ class _Asked:
 
 
 class Questions(ABC, Generic[_Q, _S]):
-    """One node's end of a channel, whatever is asked on it: questions ``_Q``, which an ``_S`` answers."""
+    """One node's end of a generic request channel: requests of type ``_Q``, served by an ``_S``."""
 
     _channel: ClassVar[Channel]
     _fetching: ClassVar[type[Struct]]
-    """The question that gets on as long as bytes reach the node that answers it."""
+    """The request type that counts as progressing while the serving node receives bytes."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
@@ -220,10 +220,11 @@ class Exchange(Questions[Request | Doubt, Answers]):
     _channel, _fetching = Channel.COPIES, Keep
 
     async def holds(self, peer: str, files: tuple[File, ...]) -> tuple[int, ...]:
-        """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for what it has not.
+        """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for those it
+        lacks.
 
         Raises:
-            NotAnswered: as all that asks.
+            NotAnswered: as for every request.
         """
         answer = await self._ask(peer, lambda number: Have(number, files), Holds)
         if len(answer.sizes) != len(files):
@@ -241,12 +242,12 @@ class Exchange(Questions[Request | Doubt, Answers]):
         await self._ask(peer, lambda number: Keep(number, file, sources), Kept)
 
     async def listing(self, peer: str, directory: str, after: str) -> tuple[str, ...]:
-        """Files of a peer behind ``after``, in their order, ``wire.MAX_PATHS`` at most."""
+        """Files of a peer that sort after ``after``, in their order, ``wire.MAX_PATHS`` at most."""
         answer = await self._ask(peer, lambda number: List(number, directory, after), Listing)
         return answer.paths
 
     def doubt(self, peer: str, file: File) -> None:
-        """Have a peer look at its copy."""
+        """Ask a peer to verify its copy."""
         self._send(peer, Doubt(file))
 
     def _take(self, peer: str, body: bytes) -> None:

@@ -1,7 +1,7 @@
 """Brings one file from whoever has it to this node, verified, durable, under its name; or says why it cannot.
 
-A holder that breaks off is followed by the next one, from the byte on that is still needed. One that sends wrong bytes
-is named in the log, asked to look at its copy, and not asked again for this file.
+If a holder fails midway, the next one continues from the first missing byte. One that sends wrong
+bytes is logged, asked to verify its copy, and not used again for this file.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from distroml.runtime.replicas.wire import ABSENT, CHUNK_BYTES, MAX_FILES, File
 FETCHES = 4
 """Files that are fetched at a time."""
 WINDOW = 4
-"""Parts of one file that are asked for ahead: with ``FETCHES``, all that stands before a report on a peer's lane."""
+"""Parts of one file requested ahead. With ``FETCHES``, this bounds what queues before a report on a
+peer's lane."""
 ROUNDS = 2
-"""Attempts through all holders that break off, without a byte gained, before a file is given up."""
+"""Rounds through all holders without any progress before a file is given up."""
 ENOUGH_S = 2.0
-"""After which it is enough that some say that they have a file: others' disks may hang."""
+"""After this long, stop waiting for more peers once some have the file: the others' disks
+may hang."""
 RETRY_S = 1.0
 MAX_TOLD = 4
 """Most problems that an error lists, the last ones."""
@@ -42,7 +44,8 @@ class NoGoodCopy(StoreError):
     """No node that can be reached has the file whole.
 
     Args:
-        without: nodes that said that they have it not, or sent wrong bytes. Any other one may have it.
+        without: nodes that said that they do not have it, or sent wrong bytes. Any other one may
+            have it.
     """
 
     def __init__(self, detail: str, path: str, without: Iterable[str] = ()) -> None:
@@ -73,11 +76,13 @@ class Fetcher:
         *,
         enough_s: float | None = None,
     ) -> dict[File, dict[str, int]]:
-        """Its size at each peer that says, ``ABSENT`` where it has not this very file; by file.
+        """For each file, its size on each peer that replies; ``ABSENT`` if the peer lacks this
+        exact file.
 
         Args:
             sources: whom to ask; empty: all.
-            enough_s: after so long, who has not answered is not waited for if others have all files; None: all are.
+            enough_s: after this long, stop waiting for silent peers if others have all files; None:
+                wait for all.
         """
         wanted = tuple(files)
         found: dict[File, dict[str, int]] = {file: {} for file in wanted}
@@ -112,11 +117,12 @@ class Fetcher:
     async def fetch(
         self, file: File, sources: Collection[str] = (), *, replace: bool = False
     ) -> None:
-        """Have ``file`` here when this returns.
+        """Ensure that ``file`` is on this node.
 
         Args:
             sources: who has it; empty: all peers are asked.
-            replace: as of ``OwnCopies.publish``; also what is here is not looked at before, since it is known to be broken.
+            replace: see ``OwnCopies.publish``; also skips checking the local copy, which is known
+                to be broken.
 
         Raises:
             NoGoodCopy: nobody gave it whole; names each and why.
@@ -164,7 +170,8 @@ class Fetcher:
     async def _from_any(
         self, arriving: Arriving, there: list[str], without: set[str], replace: bool
     ) -> None:
-        """Take it from ``there``; who turns out to have a broken copy moves to ``without``."""
+        """Fetch the file from the nodes in ``there``; one with a broken copy moves to
+        ``without``."""
         file = arriving.file
         problems: list[str] = []
         arrival = self._own.arrival(arriving)
@@ -196,7 +203,8 @@ class Fetcher:
         staged: Staged,
         problems: list[str],
     ) -> bool:
-        """Ask one after the other until the file is whole; who sends wrong bytes is asked no more."""
+        """Try the holders in turn until the file is complete, dropping any that sends wrong
+        bytes."""
         for peer in [*there]:
             try:
                 await self._from(peer, arriving, staged)

@@ -1,11 +1,12 @@
 """What the workers of this node need of copies: shards that are safe, and checkpoints that are here.
 
-A shard that a worker has made durable on this node is taken for durable only once others have it too, and what was recorded of
-the steps up to it; until then the agent keeps the word of it to itself. Training does not wait for that. Before a
-restore the worker asks for the files.
+A shard that a worker has written counts as durable only once other nodes have it too, along with
+the history of the steps up to it; until then the agent does not report it. Training does not wait
+for that. Before a restore the worker asks for the files.
 
-An agent that comes back hears of all shards of its workers at once, at a time when its replica may know neither job nor
-other nodes yet. It keeps them until it does: who takes itself for alone makes no copies.
+An agent that comes back hears of all shards of its workers at once, at a time when its replica may
+know neither job nor other nodes yet. It keeps them until it does: a node that believes it is alone
+would make no copies.
 """
 
 from __future__ import annotations
@@ -37,12 +38,13 @@ from distroml.runtime.replicas.wire import File
 MAX_UNDER_WAY = 4
 """Most shards of one rank whose copies are made at a time."""
 MAX_WAITING = 4
-"""Further ones of it, the newest; older ones are given up, lest disks fill with what lags behind."""
+"""Most shards of one rank that may wait; older ones are abandoned so that a backlog cannot fill
+disks."""
 MAX_KEPT = 64
-"""In place of that where nothing is copied, or the log is not known: what an agent that comes back is told of one rank,
-and a little."""
+"""The limit instead if nothing is copied or the log is not known yet: slightly more than one rank
+reports to a restarted agent."""
 SHARE_PATIENCE_S = 2.0
-"""For how long a shard waits for the records: they are worth less than it is."""
+"""How long a shard waits for the history to be replicated; the shard matters more."""
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +76,7 @@ class _Shard(NamedTuple):
     step: int
     file: File
     then: Callable[[str], None]
-    """Called once it counts, with "", or why it was given up."""
+    """Called with "" once it counts as durable, or with the reason it was abandoned."""
 
 
 class _Line:
@@ -86,12 +88,13 @@ class _Line:
 
 
 class ForWorkers:
-    """The duties towards local workers; all of it in the event loop.
+    """Serves the local workers; runs entirely in the event loop.
 
     Args:
-        keeper: None, as ``bringer``: there are no other nodes.
+        keeper: None, like ``bringer``, if there are no other nodes.
         state: what the log says, as far as this node knows it.
-        current: whether that is all that was acknowledged before this node began; once true, it stays true.
+        current: whether that is all that was acknowledged before this node began; once true, it
+            stays true.
         shared: returns once other nodes have what this one has recorded of a job by now.
     """
 
@@ -133,7 +136,7 @@ class ForWorkers:
         return True
 
     def _take_shard(self, local: Saver, message: ShardDurable, changed: Callable[[], None]) -> None:
-        """Keep the word of a shard back until other nodes have it too."""
+        """Hold back the report of a shard until other nodes have it too."""
         step = message.shard.step
 
         def settled(problem: str) -> None:
@@ -173,7 +176,7 @@ class ForWorkers:
                 self._go_on(owner, line)
 
     def _go_on(self, owner: tuple[str, int], line: _Line) -> None:
-        """Begin with what waits, as far as that is possible now."""
+        """Start the waiting work that can start now."""
         if self._stopped:
             return
         if self._current():
@@ -197,7 +200,8 @@ class ForWorkers:
         return job is not None and job.spec.checkpointing.store == LOCAL
 
     def _settle_needless(self, line: _Line) -> None:
-        """Those of steps that are committed or passed, whose files may be gone: most of what is said once more."""
+        """Settle shards of committed or passed steps, whose files may be gone. Most re-reported
+        shards are of this kind."""
         settled = [one for one in line.waiting if self._is_needless(one)]
         line.waiting = deque(one for one in line.waiting if one not in settled)
         for one in settled:
@@ -210,7 +214,7 @@ class ForWorkers:
         return newest is not None and shard.step <= newest.step
 
     def supply(self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]) -> None:
-        """Have the files here that a worker asks for, then answer."""
+        """Fetch the files that a worker asks for, then answer."""
         if self._bringer is None:
             answer(CheckpointHere(number=need.number))
         else:

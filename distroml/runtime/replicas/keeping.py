@@ -1,7 +1,7 @@
-"""Before anything written on this node counts as durable: has other nodes keep copies of it.
+"""Replicates a file written on this node before it counts as durable.
 
-Whoever has no room, dies or does not answer is passed over for the next in the file's order. Where there are fewer
-nodes than copies wanted, it is as many as there are; ``upkeep`` makes up for the rest later.
+A node that is full, dies or does not answer is skipped for the next in the file's order. If there
+are fewer nodes than wanted copies, each gets one, and ``upkeep`` adds the rest later.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from distroml.runtime.replicas.exchange import Exchange, NotAnswered
 from distroml.runtime.replicas.wire import File
 
 PATIENCE_S = 10.0
-"""How long a node that should be there, or refuses, is tried again, before the copies that there are must do."""
+"""How long to retry an absent or refusing node before settling for fewer copies."""
 RETRY_S = 0.5
 """Pause before a node that did not take a copy is asked for it again."""
 LOOK_S = 0.1
@@ -33,7 +33,8 @@ class Neighbours(Struct, frozen=True):
     complete: bool = True
     """Whether those are all: a node that comes back knows few before it has applied its log again."""
     must_share: bool = False
-    """Whether another one must have what this one writes: it is to go, or some nodes have no link with it."""
+    """Whether another node must have what this one writes: this one is leaving, or some nodes have
+    no link with it."""
     may_have: frozenset[str] = frozenset()
     """Those that may have something, whether or not they can be asked now."""
 
@@ -44,7 +45,7 @@ class Neighbours(Struct, frozen=True):
 
 
 class Keeper:
-    """Has copies made.
+    """Asks other nodes to keep copies.
 
     Args:
         replicas: ``checkpointing.replicas`` of the job with this id; None: it does not say.
@@ -72,9 +73,11 @@ class Keeper:
         return self._neighbours().copies(self._replicas(job_id))
 
     async def keep(self, file: File, job_id: str) -> list[str]:
-        """Returns once enough nodes have a durable copy of a file that is durable here, or no more can be had: which.
+        """Wait until enough nodes have a durable copy of a local file, or no more can be made.
+        Returns those nodes.
 
-        Never raises for what others do: one copy is better than no checkpoint, and is told.
+        Never raises for other nodes' failures: one copy is better than no checkpoint, and the
+        shortfall is reported.
         """
         placed = await place(
             file.path,
@@ -178,7 +181,7 @@ class _Asking:
         return any(now_s - self._first_s.get(one, self._begun_s) < PATIENCE_S for one in nodes)
 
     def refused(self, node: str, problem: str) -> None:
-        """It did not take it."""
+        """Record that a node refused the copy."""
         self._last_s[node] = now_s = self._monotonic()
         self._first_s.setdefault(node, now_s)
         self.problems[node] = problem

@@ -52,15 +52,14 @@ class OwnCopies:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[[], _T]) -> _T:
-        """``work`` in a thread."""
+        """Run ``work`` in a thread."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     # --- for threads -------------------------------------------------------------------------------------------
 
     def size(self, file: File) -> int:
-        """Size of this very file, known by its hash; ``ABSENT`` where there is none, or another one. Its data are not
-        read.
-        """
+        """Size of the file with this hash; ``ABSENT`` if it is missing or different. Its data is
+        not read."""
         try:
             size = self.store.size(file.path)
             if file.size_bytes not in (None, size):
@@ -108,7 +107,7 @@ class OwnCopies:
             return b"", ABSENT
 
     def listing(self, directory: str, after: str) -> tuple[str, ...]:
-        """Files below ``directory`` that come behind ``after``, the first ``MAX_PATHS`` of them."""
+        """Files below ``directory`` that sort after ``after``, the first ``MAX_PATHS`` of them."""
         with contextlib.suppress(MissingFile):
             paths = self.store.list(directory)
             return tuple([path for path in paths if path > after][:MAX_PATHS])
@@ -116,16 +115,16 @@ class OwnCopies:
 
     @contextmanager
     def arrival(self, arriving: Arriving) -> Iterator[Staged]:
-        """A new file for what comes; gone at the end unless it was published."""
+        """Stage an incoming file, which is removed at the end unless it was published."""
         with self.store.stage(arriving.file.path, arriving.size_bytes) as staged:
             yield staged
 
     def publish(self, arriving: Arriving, staged: Staged, *, replace: bool) -> None:
-        """Make durable what has come whole, under its name.
+        """Make a fully received file durable under its name.
 
         Args:
-            replace: the log or its manifest vouches for the file: whatever else has its name gives way. Otherwise that
-                does only where it is broken.
+            replace: the log or its manifest vouches for the file, so it replaces any file of that
+                name. Otherwise an existing file is replaced only if it is broken.
 
         Raises:
             StoreError: the disk failed, or the name is taken by other bytes.
@@ -143,7 +142,7 @@ class OwnCopies:
         self._landed(file.path)
 
     def _is_sound(self, path: str) -> bool:
-        """Whether the file under this name is good in itself."""
+        """Whether the file under this name is internally consistent."""
         try:
             if path.endswith(".json"):
                 decode_manifest(self.store.read(path))
@@ -153,7 +152,8 @@ class OwnCopies:
             return False
 
     def drop_if_broken(self, file: File) -> str:
-        """Delete the copy here if it is broken; what is wrong with it, "" if nothing is or there is none."""
+        """Delete the copy here if it is broken. Returns the problem, or "" if it is intact or
+        missing."""
         if not exists(self.store, file.path):
             return ""
         problem = self.damage(file)

@@ -53,9 +53,11 @@ def repairs(
 
     Args:
         held_by: reachable nodes that have it.
-        staying: nodes that may hold copies from now on; what only others have is to be copied from them.
+        staying: nodes that may hold copies from now on; what only others have is to be copied from
+            them.
         copies: how many there should be, on staying nodes.
-        central: nodes that all others can reach. Of two others neither reaches the other, so one of these has each file.
+        central: nodes that all others can reach. The others cannot reach each other, so one of
+            these must have each file.
     """
     if not held_by:
         return []

@@ -1,8 +1,9 @@
-"""The leader's care for the copies of committed checkpoints: those that were lost are made again.
+"""The leader's repair of committed checkpoints: lost copies are made again.
 
-Level-triggered and without memory that a successor would miss: each round looks at checkpoints that have not been looked
-at since the nodes became what they are, asks all nodes what they have, and has copied what too few of them have. What a
-crash interrupts is found again. A node that is away for a moment only is waited for: nothing is copied meanwhile.
+Level-triggered, with no state that a new leader would need: each round takes the checkpoints not
+checked since the nodes last changed, asks all nodes what they have, and copies under-replicated
+files. Work that a crash interrupts is found again. A node that is only briefly away is waited for,
+and nothing is copied meanwhile.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ COPIES_AT_ONCE = 2
 RETRY_S = 5.0
 """How long until a checkpoint that lacks copies is looked at again."""
 RECHECK_S = 120.0
-"""The same of one that lacks none, while no node comes or goes: disks lose files too."""
+"""The same for one that lacks none, while no node comes or goes: disks lose files too."""
 
 _log = logging.getLogger(__name__)
 _Item = TypeVar("_Item")
@@ -59,7 +60,7 @@ class Look(Struct, frozen=True):
 
 
 class Rounds(ABC, Generic[_Item]):
-    """When the copies of what are looked at. Goes on for as long as the node runs, and does something only while it leads.
+    """Schedules the checks of copies. Runs as long as the node does, but acts only while it leads.
 
     Args:
         reachable: this node, and those that it can ask now.
@@ -132,7 +133,7 @@ class Rounds(ABC, Generic[_Item]):
 
     @abstractmethod
     def _items(self, state: ClusterState) -> Mapping[str, _Item]:
-        """What is to have copies, by a name of its own."""
+        """The items to replicate, by unique name."""
 
     @abstractmethod
     async def _look_after(self, item: _Item, nodes: Mapping[str, Node]) -> Look:
@@ -204,7 +205,7 @@ class Upkeep(Rounds[_Kept]):
         }
 
     async def _make(self, checkpoint: Checkpoint, file: File, repair: Repair) -> bool:
-        """Have one copy made; whether it was."""
+        """Request one copy, and return whether it was made."""
         async with self._places:
             if checkpoint.directory not in {one.directory for one, _ in _listed(self._state())}:
                 return True  # it is not needed any more
@@ -236,7 +237,8 @@ class _Absences:
 
     def __init__(self) -> None:
         self._since_s: dict[str, float] = {}
-        """First sight of an absence, until the node has been back for as long as it may be away."""
+        """When each absence was first seen; kept until the node has been back for as long as it may
+        be away."""
         self._back_s: dict[str, float] = {}
 
     def clear(self) -> None:

@@ -101,7 +101,8 @@ class Working(Struct, frozen=True, array_like=True, tag=6):
 
     number: Number
     come_bytes: Size = 0
-    """Of files, to the node that says it since it began; the same for long: it does not get on. Of a ``Keep`` only."""
+    """For a ``Keep`` only: file bytes that the sender has received since it started. If this stops
+    growing, it is stalled."""
 
 
 class Kept(Struct, frozen=True, array_like=True, tag=7):
@@ -118,13 +119,14 @@ class Failed(Struct, frozen=True, array_like=True, tag=8):
 
 
 class Doubt(Struct, frozen=True, array_like=True, tag=9):
-    """What you sent of this file had other bytes than it should: look, and drop it if it is broken. Not answered."""
+    """The bytes that you sent of this file were wrong: verify it, and drop it if it is broken. Gets
+    no reply."""
 
     file: File
 
 
 class List(Struct, frozen=True, array_like=True, tag=10):
-    """Which files do you have below a directory ("": all), behind ``after`` in their order?"""
+    """Which files do you have below a directory ("": all), that sort after ``after``?"""
 
     number: Number
     directory: Annotated[str, Meta(max_length=MAX_PATH_CHARS)]
@@ -134,7 +136,7 @@ class List(Struct, frozen=True, array_like=True, tag=10):
 class Listing(Struct, frozen=True, array_like=True, tag=11):
     number: Number
     paths: Annotated[tuple[Path, ...], Meta(max_length=MAX_PATHS)]
-    """``MAX_PATHS`` of them: there may be more."""
+    """If there are ``MAX_PATHS`` of them, more may follow."""
 
 
 Request = Have | Read | Keep | List
@@ -154,7 +156,7 @@ def decode(body: bytes) -> Message:
     """The message in a frame.
 
     Raises:
-        ValueError: it is none, or names a file that no checkpoint has.
+        ValueError: it is not a valid message, or names a file that no checkpoint has.
     """
     try:
         message = _decoder.decode(body)
@@ -173,7 +175,7 @@ def check_file(file: File) -> File:
     """``file``, if it is one that nodes keep copies of.
 
     Raises:
-        StoreError: it is no shard or manifest in its place, or of a size that none has.
+        StoreError: its path is not that of a shard or manifest, or its size is impossible.
     """
     if not _COPIED.match(file.path):
         raise StoreError(f"{file.path!r} is not the place of a shard or a manifest.")
