@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+import tempfile
 from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path
@@ -26,14 +27,27 @@ async def remembered(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, 
 async def _of_job(client: AsyncClient, job_id: str) -> dict[str, Any]:
     checkpoints = (await client.checkpoints(job_id))["checkpoints"]
     checks = [await client.verify_checkpoint(job_id, one["step"]) for one in checkpoints]
+    job = await client.job(job_id)
     return {
-        "job": await client.job(job_id),
+        "job": job,
         "checkpoints": checkpoints,
         "whole": [check["ok"] for check in checks],
         "incidents": (await client.incidents(job_id))["incidents"],
         "metrics": (await client.metrics(job_id, max_points=MAX_POINTS))["series"],
         "logs": (await client.logs(job_id, tail=MAX_LINES))["lines"],
+        "files": await _files(client, job_id) if job["spec"].get("script") else {},
     }
+
+
+async def _files(client: AsyncClient, job_id: str) -> dict[str, str]:
+    """The text of each file that a script wrote."""
+    found = {}
+    with tempfile.TemporaryDirectory() as folder:
+        for number, file in enumerate((await client.files(job_id))["files"]):
+            target = Path(folder, str(number))
+            await client.download_file(job_id, file["path"], target)
+            found[file["path"]] = target.read_text()
+    return found
 
 
 def machine() -> str:

@@ -95,6 +95,13 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
         await until_step(cluster, client, job_id, 1)
         await end(job_id)
         await until_status(cluster, client, job_id, "CANCELLED")
+
+    code = cluster.directory / "code"
+    code.mkdir()
+    (code / "train.py").write_text("print('step 1: loss 0.5'); open('model.bin', 'w').write('1.5')")
+    script = {"script": "python train.py", "code": await client.upload_code(code)}
+    jobs["script"] = (await client.submit(script))["job_id"]
+    await client.wait(jobs["script"], WAIT_S)
     return jobs
 
 
