@@ -6,6 +6,7 @@ from pathlib import Path
 
 import aiohttp
 
+from distroml import trees
 from tests.integration.conftest import StartCluster
 
 SCRIPT = (
@@ -35,3 +36,4 @@ async def test_a_job_survives_the_node_that_took_its_code(
         url = f"{cluster.urls[0]}/api/jobs/{job_id}/files/out.txt"
         async with aiohttp.request("GET", url) as response:
             assert await response.read() == b"SHIPPED"
+        assert (cluster.nodes["a"].store_dir / "blobs" / trees.name_of(b"SHIPPED")).exists()

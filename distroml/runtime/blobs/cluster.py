@@ -38,6 +38,7 @@ class Blobs:
 
     Args:
         voters: of the cluster; every node has links with them, learners have none with each other.
+        directory: of the blobs, in this node's part of the store ``local``.
         confirm: returns once ``state`` has all that was acknowledged before the call; raises where nobody can say.
     """
 
@@ -193,6 +194,7 @@ class Blobs:
         return await disk.run(disk.blobs.size, name)
 
     async def parts(self, pieces: Sequence[Piece]) -> list[bytes | None]:
+        self.disk.garbage.prolong((one.name for one in pieces), self._monotonic())
         read = self.disk.blobs.read_part
         return await self.disk.run(
             lambda: [read(one.name, one.offset, one.length) for one in pieces]

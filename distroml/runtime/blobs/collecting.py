@@ -15,6 +15,7 @@ from distroml.errors import DistroMLError, FilesLost, Unavailable
 from distroml.model import Job
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.disk import Disk
+from distroml.runtime.blobs.exporting import export_folder
 from distroml.runtime.blobs.fetching import Fetcher
 from distroml.runtime.blobs.roots import Roots
 from distroml.runtime.blobs.shared_store import RunStore, RunStores
@@ -84,6 +85,7 @@ class Collector:
         disk = self._disk
         if listing := await disk.run(disk.blobs.listing):
             await self._confirm()
+        await self._export_forgotten()
         trees, superseded = self._roots.look(self._state().jobs.values(), self._monotonic())
         trees = await disk.run(lambda: set(filter(disk.blobs.has, trees)))
         if trees != self._marked[0]:
@@ -93,6 +95,15 @@ class Collector:
         listed = [(name, listing[name]) for name in due]
         deleted = await disk.run(disk.blobs.remove_unclaimed, listed)
         self.deleted += deleted
+
+    async def _export_forgotten(self) -> None:
+        for job in self._roots.forgotten(self._state().jobs):
+            try:
+                await self._disk.run(export_folder, self._disk.blobs, job)
+            except DistroMLError as error:
+                _log.warning("the files of job %s stay blobs for now: %s", job.job_id, error)
+            else:
+                self._roots.release(job)
 
     async def clean_stores(self) -> None:
         """One round in shared stores. What jobs that were removed have there is their owner's, like checkpoints."""

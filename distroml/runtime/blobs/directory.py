@@ -23,12 +23,15 @@ from blake3 import blake3
 
 from distroml import trees
 from distroml.errors import InvalidTree, StoreError
+from distroml.host import open_files
 from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX
 from distroml.runtime.checkpoint.stores.publishing import sync_directory
 
 CHUNK_BYTES = 1024 * 1024
-MAX_OPEN_FILES = 32
+MAX_OPEN_FILES = 256
 """Small blobs that are written before the first of them is waited for."""
+OPEN_FILES_PARTS = 32
+"""They take at most one of so many parts of the files that the process may have open."""
 SYNC_THREADS = 16
 """A file system serves all who wait for it with one flush of the disk."""
 CACHED_TREES, CACHED_TREE_BYTES = 8, 1024 * 1024
@@ -117,10 +120,11 @@ class BlobDirectory:
     def put_many(self, contents: Sequence[bytes]) -> list[str]:
         """Write all of these, with few waits for the disk; their names."""
         names = []
-        for begin in range(0, len(contents), MAX_OPEN_FILES):
+        at_once = max(1, min(MAX_OPEN_FILES, open_files.limit() // OPEN_FILES_PARTS))
+        for begin in range(0, len(contents), at_once):
             with ExitStack() as stack:
                 written = []
-                for data in contents[begin : begin + MAX_OPEN_FILES]:
+                for data in contents[begin : begin + at_once]:
                     written.append(stack.enter_context(contextlib.closing(self.new())))
                     written[-1].write(data)
                 self.publish(*written)

@@ -53,6 +53,12 @@ class Garbage:
         listing = dict.fromkeys(unneeded, 0)
         return self.due(listing, (), listing.keys() - self._unneeded.keys(), now_s)
 
+    def prolong(self, names: Iterable[str], now_s: float) -> None:
+        """These are being read, which may take longer than the short grace."""
+        for name in filter(self._unneeded.__contains__, names):
+            claim, until_s = self._unneeded[name]
+            self._unneeded[name] = (claim, max(until_s, now_s + SUPERSEDED_GRACE_S))
+
     def reprieve(self, names: Iterable[str]) -> None:
         """These were needed just now."""
         for name in names:

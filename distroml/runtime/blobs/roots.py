@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec import Struct
 
@@ -69,6 +69,8 @@ class Roots:
         self._leases: dict[str, float] = {}
         """When each ends, the oldest first."""
         self._committed: set[str] = set()
+        self._owners: dict[str, Job] = {}
+        """Jobs whose folders are on the nodes' disks, as last seen."""
 
     def lease(self, tree: str, now_s: float) -> None:
         """Keep a tree until a job names it."""
@@ -85,6 +87,15 @@ class Roots:
         for tree in folder_of(job):
             self._leases.pop(tree, None)
             self._committed.add(tree)
+        if job.folder and not is_shared(job):
+            self._owners[job.job_id] = job
+
+    def forgotten(self, job_ids: Container[str]) -> list[Job]:
+        """Jobs that are no longer among these. Their folders are needed until ``release``."""
+        return [job for job_id, job in self._owners.items() if job_id not in job_ids]
+
+    def release(self, job: Job) -> None:
+        del self._owners[job.job_id]
 
     def look(self, jobs: Iterable[Job], now_s: float) -> tuple[set[str], set[str]]:
         """Trees that are needed now, and those of folders that have ceased to be since the last look."""
@@ -94,6 +105,7 @@ class Roots:
             if not (job.terminal and is_shared(job)):
                 self.note(job)
                 named.update(folder_of(job))
+        named.update(tree for job in self._owners.values() for tree in folder_of(job))
         superseded = self._committed - named
         self._committed -= superseded
         return named | self.leased(now_s), superseded

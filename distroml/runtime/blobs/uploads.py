@@ -98,6 +98,8 @@ class Uploads:
     async def secure(self, name: str, replicas: int | None = None) -> None:
         """Return once code is whole here, and would survive the loss of this node.
 
+        The only voter waits for no learner, since the job would be lost with it anyway; upkeep makes the copies.
+
         Raises:
             CodeMissing: no node that answers has all of it.
             Unavailable: no other node takes a copy.
@@ -111,6 +113,9 @@ class Uploads:
         blobs.lease(name)
         try:
             trees.check_code(await blobs.bring(name, None))
+            if blobs.voters == {blobs.node}:
+                await self._disk.run(self._disk.blobs.sync)
+                return
             placed = await blobs.replicate(roots.code_root(name, replicas), None)
         except (FilesLost, FilesAway):
             raise CodeMissing(
@@ -119,7 +124,7 @@ class Uploads:
             ) from None
         except InvalidTree as error:
             raise InvalidTree(f"code: {error.detail}", field="code") from None
-        if not placed.held and (placed.lacking or blobs.voters - {blobs.node}):
+        if not placed.held:
             raise Unavailable(
                 f"The code is only on node '{blobs.node}' and would be lost with it: {placed.why.rstrip('.')}. Try "
                 "again when another node can take a copy."

@@ -14,6 +14,8 @@ from distroml.model import JobStatus
 from distroml.runtime.blobs.garbage import GRACE_S, SUPERSEDED_GRACE_S
 from distroml.runtime.blobs.roots import LEASE_S
 from distroml.runtime.blobs.uploads import Uploads
+from distroml.runtime.blobs.wire import Piece
+from distroml.trees import Entry
 from tests.runtime.blobs.world import BlobWorld, tree_with
 
 
@@ -109,3 +111,33 @@ async def test_a_restart_forgets_leases_and_begins_each_grace_anew(world: BlobWo
     assert world.having(b"data") == "ab"
     await world.collect(1)
     assert world.disk("b").listing() == {}
+
+
+async def test_an_older_version_stays_while_a_peer_reads_it(world: BlobWorld) -> None:
+    for version in (b"old", b"new"):
+        await world.save("a", {"model.pt": version})
+    for offset in range(3):
+        await world.collect(SUPERSEDED_GRACE_S - 1)
+        part = await world.blobs["b"].exchange.read("a", [Piece(trees.name_of(b"old"), offset, 1)])
+        assert part == [b"old"[offset : offset + 1]]
+    await world.collect(SUPERSEDED_GRACE_S)
+    assert world.having(b"old") == ""
+
+
+async def test_a_forgotten_job_leaves_plain_files_as_soon_as_the_disk_takes_them(
+    world: BlobWorld,
+) -> None:
+    job, link = world.job, Entry(path="best", link="out/model.pt")
+    world.commit_folder(world.write("ab", {"out/model.pt": b"weights"}, link, Entry(path="empty")))
+    world.state = replace(world.state, jobs={})
+    obstacle = world.root / "b" / job.job_id
+    obstacle.touch()
+    await world.collect(10 * GRACE_S)
+    assert world.having(b"weights") == "b"
+    obstacle.unlink()
+    await world.collect(SUPERSEDED_GRACE_S)
+    for node in "ab":
+        left = world.root / node / job.job_id / job.run_id / "files" / "a"
+        assert (left / "best").read_bytes() == b"weights"
+        assert (left / "empty").is_dir()
+        assert world.disk(node).listing() == {}

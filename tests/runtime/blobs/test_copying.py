@@ -12,6 +12,7 @@ from distroml import trees
 from distroml.errors import FilesAway, FilesLost, StoreError
 from distroml.model import NodeStatus
 from distroml.runtime.blobs import wire
+from distroml.runtime.blobs.uploads import Uploads
 from distroml.runtime.replicas import exchange, upkeep
 from distroml.runtime.replicas.wire import CHUNK_BYTES
 from tests.runtime.blobs.world import FILES, LARGE, BlobWorld
@@ -174,3 +175,16 @@ async def test_two_partial_copies_make_a_whole_one(
         await world.blobs["a"].upkeep.round()
         assert world.blobs["a"].upkeep.lost == lost
         assert len(world.having(*ALL)) == (0 if lost else 2)
+
+
+async def test_the_only_voter_takes_code_without_its_learners_and_copies_it_later(
+    tmp_path: Path,
+) -> None:
+    async with BlobWorld(tmp_path, "a", "x") as world:
+        name = world.write("a", FILES)
+        await world.stop("x")
+        await Uploads(world.blobs["a"]).secure(name)
+        world.change(spec=replace(world.job.spec, code=name))
+        world.start("x")
+        await world.blobs["a"].upkeep.round()
+        assert world.having(*ALL) == "ax"

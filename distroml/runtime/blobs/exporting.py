@@ -1,0 +1,49 @@
+"""Leaves what a script wrote as plain files when the cluster forgets its job: like checkpoints, they are their owner's then."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from distroml.model import Job
+from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
+from distroml.runtime.checkpoint.stores.publishing import sync_directory
+from distroml.trees import Entry, Tree
+
+
+def export_folder(blobs: BlobDirectory, job: Job) -> None:
+    """Put each node's part that is whole here into ``<job>/<run>/files/<node>`` beside the blobs. Blocking; can be repeated.
+
+    Raises:
+        OSError: the disk failed.
+    """
+    for part in job.folder.parts if job.folder else ():
+        with contextlib.suppress(MissingBlob):
+            tree = blobs.read_tree(part.tree)
+            if not blobs.missing(tree.blobs):
+                _export_tree(blobs, tree, Path(job.job_id, job.run_id, "files", part.node))
+
+
+def _export_tree(blobs: BlobDirectory, tree: Tree, place: Path) -> None:
+    store = blobs.root.parent
+    for entry in tree.entries:
+        if not os.path.lexists(path := store / place / entry.path):
+            _export_entry(blobs, entry, path)
+    for directory in {above for entry in tree.entries for above in (place / entry.path).parents}:
+        sync_directory(store / directory)
+
+
+def _export_entry(blobs: BlobDirectory, entry: Entry, path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if entry.link:
+        path.symlink_to(entry.link)
+    elif not entry.blob:
+        path.mkdir()
+    else:
+        try:
+            path.hardlink_to(blobs.path(entry.blob))
+        except OSError:  # not every file system has them
+            blobs.copy_to(entry.blob, path)
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
