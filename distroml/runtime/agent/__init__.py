@@ -1,5 +1,6 @@
-"""What each node does for training: it starts worker processes, keeps their line, and ends them.
+"""What each node does for training: it starts worker processes, stays connected to them, and ends
+them.
 
-``supervisor`` holds the workers of this node to what the log says. What the cluster should do is decided in
-``coordinator``, what happens in a worker's process belongs to ``worker``.
+``supervisor`` keeps this node's workers in line with the log. What the cluster should do is decided
+in ``coordinator``, what happens in a worker's process belongs to ``worker``.
 """

@@ -1,8 +1,10 @@
-"""Which of this node's processes is which rank: from the replicated state and what runs here to duties. Pure but for paths.
+"""Assigns ranks to this node's processes, from the replicated state and what runs here. Pure except
+for paths.
 
-A process outlives generations, so each new one is handed to the processes that are there: who has the rank already
-keeps it, then survivors take their old ranks, then any survivor any rank, then spares; only what is left is forked.
-The order matters: a survivor has the state, a spare has everything imported, a fork has neither.
+A process outlives generations, so each new one is handed to the processes that exist: one that
+already has the rank keeps it, then survivors take their old ranks, then any survivor any rank, then
+spares; only what is left is forked. The order matters: a survivor has the state, a spare has
+everything imported, a fork has neither.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class Process(Struct, frozen=True, kw_only=True):
     joined: int
     """Generation that it is in; behind ``told`` while a planned change lasts."""
     ranks: Mapping[int, int] = {}
-    """By generation, of the last ones that it was in: its rank there."""
+    """Its rank in each of its recent generations."""
     phase: WorkerPhase
     alive: bool = True
     silent: bool = False
@@ -90,7 +92,7 @@ class Duties(Struct, frozen=True, kw_only=True):
     ranks: dict[int, int | None] = {}
     """By rank of the newest generation: the process that has it, None where one is to be forked."""
     spares: tuple[int | None, ...] = ()
-    """Processes that wait without a rank, None for each that is to be forked."""
+    """Spares: processes that wait without a rank, None for each that is to be forked."""
     aborted: tuple[int, ...] = ()
     """Survivors of a failed generation: they are to leave its collectives, and wait."""
     retired: tuple[int, ...] = ()
@@ -102,7 +104,8 @@ def duties(
 ) -> dict[str, Duties]:
     """What this incarnation of ``node`` has to do, by run; ``processes`` are those that it knows, by run.
 
-    Empty until the log tells of this incarnation: what an earlier one left running is not judged before.
+    Empty until this incarnation is in the log; until then, workers left by an earlier one are left
+    alone.
     """
     own = state.nodes.get(node)
     if own is None or own.incarnation != incarnation:
@@ -202,7 +205,7 @@ def worker_plan(
 
 
 def _keeping_order(job: Job) -> tuple[int, int, str]:
-    """Processes in the order in which they stay where there is no room for all."""
+    """The processes in order of priority, for when not all can stay."""
     return (-job.spec.priority, job.submit_index, job.run_id)
 
 
@@ -218,7 +221,8 @@ def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duti
     ranks = {
         rank: worker
         for rank, worker in _ranks(job, own, mine, processes).items()
-        # What an earlier incarnation spawned and is gone: the ranks that it met do not wait for another.
+        # Do not respawn an earlier incarnation's lost rank: its peers are not waiting for a
+        # replacement.
         if worker is not None or rank not in lost
     }
     ranks |= _presumed(lost - ranks.keys(), processes)
@@ -237,18 +241,19 @@ def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duti
 
 
 def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int, int]:
-    """Which of the ranks that nobody has were those that ended without a word.
+    """Match unclaimed ranks to the processes that ended without identifying themselves.
 
-    With several, who was which cannot be told; but each end is an end of this generation, and reported as one.
+    With several the match is arbitrary, but any of these exits ends the generation and is reported
+    as such.
     """
     silent = sorted(one.worker for one in processes if one.silent and not one.usable)
     return dict(zip(sorted(missing), silent, strict=False))
 
 
 def _between_generations(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duties:
-    """The job is RECOVERING: those with the state stay, as far as nobody else was given their slots.
+    """The job is RECOVERING: processes with state stay, unless their slots were given away.
 
-    Who is gone is remembered: shards that it told of may still be committed.
+    Dead processes are remembered, because the shards that they reported may still be committed.
     """
     staying = [
         one.worker
@@ -274,7 +279,7 @@ def _ranks(
     since = job.outgoing.number if job.outgoing and generation.planned else number
 
     def rank_of(one: Process) -> int:
-        # What it was told of a change that another one has replaced counts for nothing.
+        # Ignore a rank assigned by a planned change that has since been superseded.
         return one.rank if one.told == number else one.ranks.get(since, one.rank)
 
     for one in sorted(processes, key=lambda one: (one.told, one.usable, one.worker)):
@@ -284,7 +289,7 @@ def _ranks(
             ranks[rank] = one.worker
     able = [one for one in processes if one.usable and one.told < number]
     if generation.planned and job.outgoing:
-        # Who has to take another rank because there are fewer, and who was made for the change or for none.
+        # Moving: their old rank is beyond the new size. New: spawned for this change, or spares.
         size = len(generation.members)
         moving = [one for one in able if one.was_in(since) and rank_of(one) >= size]
         new = [one for one in able if one.told == 0 or (one.told > since and not one.was_in(since))]
@@ -295,7 +300,7 @@ def _ranks(
 
 
 def _filled(ranks: Mapping[int, int | None], able: Sequence[Process]) -> dict[int, int | None]:
-    """Hand the ranks that nobody has to those who are able, each to the best one."""
+    """Give each unclaimed rank to the best eligible process."""
     filled = dict(ranks)
     left = {one.worker: one for one in able if one.worker not in ranks.values()}
     for one in sorted(left.values(), key=lambda one: (-one.told, one.worker)):

@@ -1,4 +1,4 @@
-"""Carries barriers between the workers of this node, its agent and whoever leads; ``barrier`` decides.
+"""Carries barriers between the workers of this node, its agent and the leader; ``barrier`` decides.
 
 ::
 
@@ -6,8 +6,9 @@
     worker <─ Released ─ agent <─ Released ── leader      one frame per agent
     worker <─ Awaited ── agent <─ Awaited ─── leader      where an agent repeats: who is missing
 
-The frames have a channel of their own on the control lane: history that streams by does not hold them up. An agent
-that waits repeats after ``REPEAT_S``, then ever less often, and at once where the leader or the link to it is new.
+The frames have a channel of their own on the control lane: history that streams by does not hold
+them up. An agent that waits resends after ``REPEAT_S``, then with backoff, and at once if the
+leader or the link to it is new.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class _Raft(Protocol):
 
 
 class BarrierWire:
-    """One node's end: an agent's ranks stand here, and whoever leads gathers here.
+    """One node's end of the barriers: tracks its own ranks' arrivals and, on the leader, collects
+    everyone's.
 
     Args:
         state: the replicated state, which says who belongs to a generation.
@@ -76,7 +78,7 @@ class BarrierWire:
         self._gatherings = Gatherings()
         self._rosters = Rosters()
         self._early: dict[tuple[Barrier, int], int] = {}
-        """Values of ranks that arrived before the state told of their generation."""
+        """Values of ranks that arrived before their generation appeared in the state."""
         self._decoder: msgspec.msgpack.Decoder[BarrierMessage] = msgspec.msgpack.Decoder(
             BarrierMessage
         )
@@ -88,11 +90,11 @@ class BarrierWire:
     # --- what happens here ---
 
     def arrive(self, barrier: Barrier, rank: int, value: int) -> None:
-        """A rank of this node arrives. One of a generation that is over waits for its end, not for others; one of a
-        generation that is not known yet is kept until it is.
+        """Record a local rank's arrival. If its generation is over, it waits to be ended; if its
+        generation is not known yet, the arrival is held until it is.
 
         Raises:
-            NotTaken: it stands at ``barrier.MAX_OPEN`` others.
+            NotTaken: it is already waiting at ``barrier.MAX_OPEN`` barriers.
         """
         state, of = self._state(), barrier.generation
         roster = self._rosters.of(state, of)
@@ -125,7 +127,7 @@ class BarrierWire:
         self._take(peer, message)
 
     def on_leader_change(self) -> None:
-        """Somebody else may lead: say what is waited for."""
+        """Resend pending arrivals, since the leader may have changed."""
         self._pause_s = REPEAT_S
         self._say_again(self._standing.unanswered())
 
@@ -135,7 +137,8 @@ class BarrierWire:
             self.on_leader_change()
 
     def on_applied(self) -> None:
-        """The replicated state has changed: what belongs to ended generations is dropped, who came early is let in."""
+        """The replicated state has changed: what belongs to ended generations is dropped, and early
+        arrivals are processed."""
         early, self._early = self._early, {}
         for (barrier, rank), value in early.items():
             try:

@@ -1,9 +1,10 @@
-"""Tries, before there are any ranks, whether those of this node and of others could connect.
+"""Probes, before any rank starts, whether ranks on this node could connect with those on others.
 
-Ranks listen at ports that the system chooses, at an address of their node that others reach. Which one that is cannot be told from
-the settings: a host's own name may stand for a loopback address, a service's name for no address of this machine, and there
-may be several networks. So each node opens a door at every address at which peers are connected with it, and tells of it in
-its reports; others come in, and show by a word from the same report that they have reached the right one. ``reach`` judges.
+Ranks listen on ephemeral ports, at an address of their node that others can reach. The settings do
+not say which: a host's name may resolve to loopback, a service's name to another machine, and there
+may be several networks. So each node opens a probe listener (a *door*) on every address that peers
+are connected to, and lists it in its reports. Other nodes connect and present a token from that
+report, which shows that they reached the right node. ``reach`` evaluates the results.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from distroml.runtime.agent.reach import RETRY_MOST_S, Other, ReachTable, names_
 
 TRY_TIMEOUT_S = 2.0
 LOOK_S = 0.5
-"""How often it is looked whom to try again."""
+"""Interval between checks for nodes to probe again."""
 MAX_DOORS = 4
 MAX_TRIES_AT_ONCE = 16
 MAX_LINE_BYTES = 512
@@ -91,7 +92,7 @@ class Doors:
         self._due.set()
 
     def take(self, report: NodeReport) -> None:
-        """Another node has told where it is to be tried."""
+        """Take the doors that another node has reported."""
         if report.node != self._node and self._table.take(report, self._monotonic()):
             self._due.set()
 
@@ -126,7 +127,7 @@ class Doors:
             self._judge()
 
     async def _open(self) -> None:
-        """A door at each address at which peers are connected."""
+        """Open a door at each address at which peers are connected."""
         for host in self._links.addresses_here():
             now_s = self._monotonic()
             if host in self._servers or len(self._servers) >= MAX_DOORS:
@@ -145,7 +146,7 @@ class Doors:
             self._changed()
 
     def _judge(self) -> None:
-        """Choose the address, and tell people of what has changed."""
+        """Choose the address, and log what has changed."""
         host = self._table.best(tuple(self._servers))
         if host != self.host:
             self.host = host
@@ -168,7 +169,7 @@ class Doors:
     # --- both ends of a try ------------------------------------------------------------------------------------
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Let in who knows the word."""
+        """Accept a probe that presents the right token."""
         with contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 word, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
@@ -182,7 +183,7 @@ class Doors:
         writer.close()
 
     async def _try(self, other: Other) -> None:
-        """Go to each door of another node; one that is closed says nothing while others are left."""
+        """Probe every door of another node; one failure does not rule out the others."""
         failed = ""
         try:
             async with self._places:
@@ -197,7 +198,7 @@ class Doors:
         self._changed()
 
     async def _enter(self, door: str, word: str) -> str:
-        """Why this node was not let in; empty if it was."""
+        """Probe one door. Returns why it failed, or empty on success."""
         writer: asyncio.StreamWriter | None = None
         try:
             address = Address.parse(door)

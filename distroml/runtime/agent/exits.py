@@ -1,8 +1,9 @@
-"""How workers of this node end: those that exit, those that are killed, and those for which nobody waits any longer.
+"""How workers of this node end: those that exit, those that are killed, and those that time out.
 
-An exit is settled only when the worker's socket has been read to its end, or patience has. A worker that has to go is
-killed with all that it started, again and again until the forkserver has reported its end. The supervisor decides which
-ones have to go, and converges again whenever an end was ``settled``.
+An exit is settled only when the worker's socket has been read to its end, or a timeout has passed.
+A worker that has to go is killed with all that it started, again and again until the forkserver has
+reported its end. The supervisor decides which ones have to go, and converges again whenever an end
+was ``settled``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ KILL_AGAIN_S = 2.0
 LAST_FRAMES_S = 2.0
 """How long the last frames of a worker that exited may take to be read."""
 LATE_HELLO_S = 0.3
-"""How long a worker that exited by itself without a word may turn out to have connected."""
+"""How long to wait for a late connection from a worker that exited without sending anything."""
 LINK_LOST_S = 2.0
 """How long a worker may live on without its control connection; it would train, but nobody could tell."""
 SPAWN_TIMEOUT_S = 120.0
@@ -38,7 +39,7 @@ class Exits:
     """Ends workers, and settles the ends of those that are gone.
 
     Args:
-        settled: called after an end was settled, with which what is wanted of others may change.
+        settled: called after an end was settled, which may change other workers' duties.
         changed: called after every other change of a worker's fact.
         replace_spawner: called with the reason when the forkserver hangs.
         monotonic: seconds of a clock that only goes forward.
@@ -85,7 +86,7 @@ class Exits:
         kill_group(local.fact.pid)
 
     def give_up(self, local: LocalWorker, error: str) -> None:
-        """End a worker that cannot be worked with, and say why in its place."""
+        """End an unusable worker, and report the reason on its behalf."""
         if local.fact.failure is None and local.fact.outcome is None:
             local.update(failure=failure_of(error), phase=WorkerPhase.FAILED)
             self._changed()
@@ -143,7 +144,7 @@ class Exits:
     # --- patience ---
 
     def tend(self) -> None:
-        """Read the logs, and stop waiting for what should long have happened."""
+        """Read the logs and enforce timeouts."""
         now_s = self._monotonic()
         for worker, local in list(self._workers.items()):
             try:

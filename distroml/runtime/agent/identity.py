@@ -20,10 +20,10 @@ from distroml.runtime.checkpoint.stores.interface import exists
 _FILE = "node.json"
 _LOCK = "lock"
 _FS_IOC_GETVERSION = 0x80087601
-"""``linux/fs.h``: a number that a file system draws for each new file."""
+"""``linux/fs.h``: reads an inode's generation number, which differs for each new file."""
 _LOOKS = 10
 _LOOK_S = 0.02
-"""Between two attempts to lock: another node may only look whether the directory is in use (``is_in_use``)."""
+"""Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
 _STORE_NOTE = "store-dir"
 """In the data directory: the path of the store that was marked last."""
 _STORE_MARK = ".distroml-local-store"
@@ -70,7 +70,7 @@ def read_record(directory: Path) -> Record | None:
 
 
 def original_of(directory: Path) -> str:
-    """What a data directory keeps when it is renamed or mounted elsewhere, and a copy of its files does not have.
+    """A fingerprint of a data directory that survives renaming and remounting, but not copying.
 
     Empty where there is none yet.
     """
@@ -99,7 +99,7 @@ def is_in_use(directory: Path) -> bool:
 
 
 def belongs_to(directory: Path, cluster_id: str) -> bool:
-    """Whether a node of that cluster has lived in the directory."""
+    """Whether a node of that cluster has used the directory."""
     try:
         record = read_record(directory)
     except ConfigError:
@@ -160,12 +160,13 @@ class DataDirectory:
         return incarnation
 
     def claim_store(self, store_dir: Path) -> None:
-        """See that the store is the one of this node's last life: where a disk is not mounted, all its files seem lost.
+        """Check that the store is the one that this node last used: with an unmounted disk, all its
+        files would seem lost.
 
         A store in the data directory goes with it, and needs no mark.
 
         Raises:
-            ConfigError: it was there before and is not, or it cannot be made.
+            ConfigError: it has disappeared, or it cannot be made.
         """
         if store_dir.is_relative_to(self.path):
             return
@@ -178,7 +179,7 @@ class DataDirectory:
                         f"not mounted. Mount it; or, if it was replaced by an empty one, delete {note} first.",
                         field="store_dir",
                     )
-                # durable with all directories above it, before the note tells of it
+                # Make it durable, with its parent directories, before the note refers to it.
                 owner = f"checkpoint store of node {self._identity['name']}\n"
                 store.put_if_absent(_STORE_MARK, [owner.encode()])
             _write(note, told)
@@ -190,7 +191,7 @@ class DataDirectory:
             raise unusable(self.path, error) from None
 
     def close(self) -> None:
-        """Let another process have it."""
+        """Release the lock."""
         self._lock.close()
 
     def _read(self) -> int:

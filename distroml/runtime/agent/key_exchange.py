@@ -1,4 +1,5 @@
-"""Rendezvous keys of present generations: where each rank of a run is to be met, whichever node it is on.
+"""Rendezvous keys of present generations: the address of each rank of a run, whichever node it is
+on.
 
 Ranks publish keys to their agent, agents carry them in their reports, and every agent hands its own ranks all that
 it knows. Level-triggered like all reports: a key that was lost or came too early comes again with the next one.
@@ -15,21 +16,21 @@ from distroml.runtime.control.protocol import address_key
 MAX_KEYS = 4 * 1024
 """Keys kept of one generation; Gloo publishes one per rank."""
 MAX_PART_BYTES = 1024 * 1024
-"""Keys that are handed to a worker in one frame, unless one alone is larger. With each rank more there are more keys, and
-each is longer: those of 1,024 ranks take 8 MiB."""
+"""Keys that are handed to a worker in one frame, unless one alone is larger. Both their number and
+their length grow with the ranks: those of 1,024 ranks take 8 MiB."""
 
 RunGeneration = tuple[str, int]
 _GENERATION = re.compile(r"g([1-9][0-9]{0,17})/")
 
 
 def generation_of(key: str) -> int | None:
-    """The generation that a key belongs to; None where it is no rendezvous key."""
+    """The generation that a key belongs to; None if it is not a rendezvous key."""
     found = _GENERATION.match(key)
     return int(found[1]) if found else None
 
 
 def have_joined(keys: Mapping[str, bytes], generation: int, ranks: Iterable[int]) -> bool:
-    """Whether each of these ranks has published where it is to be met (see ``training.group.rendezvous``)."""
+    """Whether each of these ranks has published its address (see ``training.group.rendezvous``)."""
     return all(address_key(generation, rank) in keys for rank in ranks)
 
 

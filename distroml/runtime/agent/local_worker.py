@@ -73,7 +73,7 @@ class LocalWorker:
         self.exit_code: int | None = None
         """Set once the process is gone; its last frames may still be on their way."""
         self.excuse = ""
-        """Why it ended, where the agent knows and the worker itself could not say."""
+        """Why it ended, if the agent knows and the worker itself could not say."""
         self.patience_ends_s: float | None = None
         """When the supervisor stops waiting for what should follow (last frames, or the exit)."""
         self.heard_s = now_s
@@ -81,7 +81,7 @@ class LocalWorker:
         self.stopped_since_s: float | None = None
         """Since when its process was seen to be stopped."""
         self.stale_frames = 0
-        """Frames of another generation than those that it may speak for."""
+        """Number of frames about generations that it does not belong to."""
         self._told = join
         self._leaving: int | None = None
         """The generation that its run leaves by the planned change for which it was told to join."""
@@ -93,7 +93,7 @@ class LocalWorker:
 
     @property
     def is_stranger(self) -> bool:
-        """An earlier agent spawned it, and it may still say where it stands."""
+        """Whether an earlier agent spawned it and it may still introduce itself."""
         return self.is_silent and self.alive and self.killed_at_s is None
 
     @property
@@ -102,7 +102,7 @@ class LocalWorker:
         return self.adopted and not self.said_hello and not self.told
 
     def introduce(self, hello: control.Hello) -> None:
-        """A worker that an earlier agent spawned says where it stands."""
+        """Take the introduction of a worker that an earlier agent spawned."""
         if hello.generation > 0:
             self._told = Join(
                 generation=hello.generation,
@@ -180,10 +180,10 @@ class LocalWorker:
     def take(self, message: FromWorker) -> bool:
         """Take a message; returns whether others should hear of it soon.
 
-        What is of another generation than the one that it is in, or was told to join, is counted and dropped.
+        Messages about a generation other than its current or assigned one are counted and dropped.
 
         Raises:
-            Misbehaved: it is out of all bounds.
+            Misbehaved: the message exceeds a limit.
         """
         generation = generation_in(message)
         former = self.fact.former
@@ -251,7 +251,7 @@ class LocalWorker:
     def _on_progress(self, message: control.Progress) -> bool:
         fact = self.fact
         if fact.phase is WorkerPhase.PARKED:
-            return False  # where it was when it left, said once more: it lives
+            return False  # only a heartbeat that repeats its last position
         entered = message.phase is not fact.phase
         at_work = message.phase is WorkerPhase.TRAINING
         stepped = message.step != fact.step or (entered and at_work)
@@ -322,7 +322,8 @@ class LocalWorker:
     # --- what it is told ---
 
     def tell(self, join: Join, *, leaving: int | None = None) -> bool:
-        """Have it become that rank of that generation, unless it is so already; returns whether it was told now.
+        """Tell it to join as that rank of that generation, unless it was told already; returns
+        whether it was told now.
 
         One that has done its last step is told nothing: its outcome is that of the generation which it was in.
 
@@ -373,7 +374,7 @@ class LocalWorker:
             self._keys_sent.update(new)
 
     def tell_committed(self, checkpoint: Checkpoint | None) -> None:
-        """Have it know the newest good checkpoint of its run, unless it does."""
+        """Tell it the run's newest good checkpoint, unless it already knows."""
         if self.link is not None and self._told_committed != checkpoint:
             self._told_committed = checkpoint
             self.link.send(control.Committed(checkpoint=checkpoint))
@@ -453,7 +454,7 @@ def generation_in(message: FromWorker) -> int | None:
 def _saved(
     before: WorkerFact | Former, message: control.ShardDurable | control.ShardAbandoned
 ) -> dict[str, object]:
-    """The shards or the abandoned steps with one more; the oldest go where there are too many."""
+    """Add one to the shards or the abandoned steps, dropping the oldest beyond the limit."""
     if isinstance(message, control.ShardDurable):
         return {"shards": (*before.shards, message.shard)[-MAX_SHARDS:]}
     told = (message.step, message.reason[:MAX_REASON_CHARS])
@@ -461,7 +462,7 @@ def _saved(
 
 
 def failure_of(error: str) -> WorkerFailure:
-    """An error that the agent reports in the place of a worker."""
+    """An error that the agent reports on behalf of a worker."""
     return WorkerFailure(kind=FailureKind.ERROR, error=error, traceback="", at=host_time())
 
 

@@ -1,7 +1,7 @@
-"""Follows the files that workers' stdout and stderr go to, and lets go of old ones.
+"""Follows the files that workers' stdout and stderr go to, and removes old ones.
 
-What comes out are lines as a person would see them: of a progress bar, which writes over itself after carriage
-returns, the newest state, and of a very long line its beginning and how much more there was.
+It yields lines as a person would see them: only the newest state of a progress bar that overwrites
+itself, and only the beginning of a very long line, with how much was cut.
 
 A file, not a pipe: a worker never waits for its agent, and what it wrote last is there after both died. The lines
 go into history; the files only bridge the time until they are read, so their size and number are bounded here.
@@ -22,19 +22,20 @@ from distroml.runtime.control.masking import Mask
 MAX_READ_BYTES = 256 * 1024
 """Most that one poll takes, so that a chatty worker cannot hold up the event loop."""
 MAX_BEHIND_BYTES = 8 * 1024 * 1024
-"""A reader that is further behind skips what lies between: who writes faster than is read must not fill the disk."""
+"""A reader that is further behind skips ahead: a worker that writes faster than we read must not
+fill the disk."""
 FINAL_READ_BYTES = 1024 * 1024
-"""Most that the last poll takes: of what is left the end, where the error stands."""
+"""Limit for the final poll, which reads the end of the file because the error is there."""
 MAX_LINE_CHARS = 4096
-"""Of a longer line the beginning is kept, and told how much was cut. Nothing cuts it again on its way."""
+"""Longer lines are truncated, with a note of how much was cut. No later stage truncates again."""
 BAR_S = 10.0
-"""How often a progress bar that still moves is told."""
+"""How often the state of a moving progress bar is emitted."""
 MAX_FILE_BYTES = 64 * 1024 * 1024
-"""A longer file is cut to nothing once it was read."""
+"""A longer file is emptied once it was read."""
 LAST_LINES = 20
 LAST_LINE_CHARS = 300
 KEPT_FILES = 16
-"""Files of workers that have ended which are kept of each run, the newest ones."""
+"""Log files of ended workers that are kept per run, the newest ones."""
 KEPT_RUNS = 64
 """Directories of runs that are kept, the most recently written ones first."""
 
@@ -67,7 +68,7 @@ class _Line:
 
 
 class LogTail:
-    """Incremental reader of one log file; survives that the file does not exist yet.
+    """Incremental reader of one log file, which need not exist yet.
 
     Args:
         from_end: leave out what the file has now.

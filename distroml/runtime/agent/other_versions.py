@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 async def end_other_versions(own: Path) -> None:
-    """End forkservers beside the one that listens at ``own``, and wait until they are gone.
+    """End forkservers other than the one that listens at ``own``, and wait until they are gone.
 
     One that is still importing has no socket yet; it ends by itself when it notices that its agent is gone.
     """
@@ -55,7 +55,7 @@ async def _end(path: Path) -> None:
         writer.write(encode_frame(Close()))
         async with asyncio.timeout(END_TIMEOUT_S):
             while await reader.read(READ_BYTES):
-                pass  # what it tells of its workers is in the words of the other version
+                pass  # ignore its messages: they use the other version's protocol
     except TimeoutError:
         os.kill(_peer_pid(writer), signal.SIGKILL)  # the kernel ends its workers with it
     except ConnectionError:

@@ -1,7 +1,7 @@
-"""Which nodes' ranks could connect with those of this one, judged by the connections that their agents have tried. Pure.
+"""Decides from the agents' probes which nodes' ranks could connect with this node's. Pure.
 
-Two nodes try it both ways, since either end may dial when ranks meet. What has worked once counts for as long as both processes
-live; what has not is tried again, and counts as soon as it works.
+Nodes probe in both directions, since either end may dial at rendezvous. A success counts for as
+long as both processes live; a failure is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -13,27 +13,28 @@ from msgspec import Struct, field
 from distroml.reports import ALL_NODES, NodeReport, Reach
 
 PATIENCE_S = 5.0
-"""How long a peer may take to come here, once it is known that it could."""
+"""How long to wait for a peer's probe, once the peer is able to send it."""
 RELAYED_PATIENCE_S = 30.0
-"""The same for nodes without a link with this one: what they know of it came by way of the leader, now and then."""
+"""The same for nodes without a direct link, which learn of this one only through the leader's
+periodic relay."""
 SETTLE_MOST_S = 10.0
-"""After this time a node can have ranks although somebody whom it has a link with says nothing."""
+"""After this time a node can get ranks even if a linked peer has not responded."""
 RETRY_S = 1.0
 RETRY_MOST_S = 15.0
 MAX_CAME = 4096
-"""Nodes that came here and are remembered, known ones or not."""
+"""Limit on remembered nodes, known or not, that have probed this one."""
 MAX_APART = 64
 """Names in a report; where there are more, it says that this node can meet nobody."""
 
 
 class Other(Struct, kw_only=True):
-    """What was tried with one other node."""
+    """The probe state for one other node."""
 
     incarnation: int
     reach: Reach
     since_s: float
     entered: set[str] = field(default_factory=set)
-    """Addresses of it at which this node was let in."""
+    """Its addresses that this node has probed successfully."""
     why: str = ""
     """What came of the last try that failed."""
     tries: int = 0
@@ -41,7 +42,8 @@ class Other(Struct, kw_only=True):
     trying: bool = False
     """Whether a try is under way."""
     again: bool = False
-    """Whether to go there although it was reached: it has other doors now, or does not know that this node came."""
+    """Whether to probe again despite success: its doors have changed, or it does not know of our
+    probe."""
 
     @property
     def is_reached(self) -> bool:
@@ -67,10 +69,11 @@ class ReachTable:
         self._names: frozenset[str] = frozenset()
         self._gone: Collection[str] = ()
         self._came: dict[str, tuple[int, set[str]]] = {}
-        """By name: the newest incarnation that came here, and the addresses at which it did."""
+        """By name: the newest incarnation that probed this node, and the addresses at which
+        it did."""
 
     def take(self, report: NodeReport, now_s: float) -> bool:
-        """Note where another node is to be tried; whether that is news."""
+        """Record another node's doors, and return whether they are new."""
         if report.reach.doors or report.reach.settled:  # else it is about to open some
             self._heard.add(report.node)
         known = self._others.get(report.node)
@@ -88,10 +91,12 @@ class ReachTable:
         return before != report.reach
 
     def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
-        """Forget all other nodes. Some came before this node had heard of them, and will not come again.
+        """Forget all other nodes. Some probed this node before it had heard of them, and will not
+        do so again.
 
         Args:
-            gone: those that are lost or have left. That they cannot be reached says nothing of the way to them.
+            gone: those that are lost or have left. Failing to reach them says nothing about the
+                network.
         """
         self._gone = gone
         present = frozenset(names)
@@ -148,7 +153,8 @@ class ReachTable:
         return found
 
     def is_settled(self, host: str, now_s: float) -> bool:
-        """Whether it was known once of each node with a link if ranks can be connected; not for ever unknown."""
+        """Whether every linked node's reachability has been determined, or the wait for that has
+        timed out."""
         if not self._settled:
             apart, linked = self.apart(host, now_s), self._linked()
             if not linked:

@@ -1,4 +1,4 @@
-"""The agent's voice: sends this node's complete facts to its peers, regularly and right after a change."""
+"""Sends this node's complete facts to its peers, regularly and right after a change."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from distroml.runtime.coordinator.worker_versions import for_others
 GATHER_S = 0.001
 """How long a report waits for what belongs to the same change: workers that were killed together, a rank's keys."""
 PAUSE_PER_REPORT = 4.0
-"""Pause after a report in parts of the time that it took; changes meanwhile go out as one."""
+"""Pause after a report, as a multiple of its duration; changes meanwhile go out as one."""
 MAX_REPORT_BYTES = 3 * 1024 * 1024
 """Under the frame limit of the peer links; a larger report goes without its less needed parts, and keys take turns."""
 _log = logging.getLogger(__name__)
@@ -120,7 +120,7 @@ class Reporter:
                 self.send_now()
             except (
                 Exception
-            ):  # a node that falls silent for good is taken for dead, and its workers with it
+            ):  # a node that falls silent for good is considered dead, and its workers with it
                 self.failures += 1
                 _log.exception("a report could not be sent")
             now_s = loop.time()
@@ -156,7 +156,8 @@ class Reporter:
 def _encoded(report: NodeReport) -> bytes:
     """The report, within ``MAX_REPORT_BYTES``.
 
-    Keys of hundreds of ranks take turns: whoever hears of one remembers it, so all are known after a few reports.
+    With hundreds of ranks the keys are sent in rotation. Receivers remember them, so all are known
+    after a few reports.
     """
     body = msgspec.msgpack.encode(report)
     if len(body) <= MAX_REPORT_BYTES:
@@ -175,13 +176,13 @@ def _encoded(report: NodeReport) -> bytes:
 
 
 def _without_words(fact: WorkerFact) -> WorkerFact:
-    """What failed workers wrote last is left out."""
+    """The report without the last output of failed workers."""
     failure = fact.failure and msgspec.structs.replace(fact.failure, traceback="")
     return msgspec.structs.replace(fact, last_lines=(), failure=failure)
 
 
 def _with_keys_of(report: NodeReport, places: range) -> NodeReport:
-    """With the rendezvous keys of the workers at these places alone."""
+    """The report with the rendezvous keys of only the workers at these positions."""
     workers = tuple(
         fact if place in places else msgspec.structs.replace(fact, rendezvous={})
         for place, fact in enumerate(report.workers)

@@ -20,7 +20,7 @@ from distroml.runtime.control.messages import Hello, Join, Running, WorkerPlan
 from distroml.runtime.environments.secrets import look_up
 
 WORKERS_PER_INCARNATION = 1_000_000
-"""Names of workers never repeat: each life of an agent has so many of its own."""
+"""Worker ids never repeat: each incarnation has its own range of this size."""
 
 
 class Roster:
@@ -36,8 +36,9 @@ class Roster:
         self._spawns = 0
         self._by_pid: dict[int, WorkerId] = {}
         self.workers_since = 0
-        """The incarnation whose agent spawned the oldest worker that was taken over and has said where it stands; 0: there is
-        none. Ranks given to that incarnation stay valid, so it never counts a process of which nothing is known."""
+        """The incarnation whose agent spawned the oldest worker that was taken over and has
+        introduced itself; 0: there is none. Ranks given to that incarnation stay valid, so it never
+        counts a process of which nothing is known."""
         self.workers: dict[WorkerId, LocalWorker] = {}
 
     def spawned(self, job: Job, join: Join | None, now_s: float) -> tuple[WorkerPlan, LocalWorker]:
@@ -62,7 +63,7 @@ class Roster:
         return plan, local
 
     def taken_over(self, told: Running, now_s: float) -> LocalWorker:
-        """A worker that an earlier agent spawned; where it stands it has yet to say itself."""
+        """Add a worker that an earlier agent spawned and that has yet to introduce itself."""
         fact = WorkerFact(
             job_id=told.job_id,
             run_id=told.run_id,
@@ -83,7 +84,7 @@ class Roster:
         return local
 
     def introduce(self, local: LocalWorker, hello: Hello) -> None:
-        """Take the message in which a worker that was taken over says where it stands."""
+        """Take the message in which a worker that was taken over introduces itself."""
         local.tail.mask = Mask(hello.secrets)
         local.introduce(hello)
         spawned_by = local.fact.worker // WORKERS_PER_INCARNATION
@@ -105,7 +106,7 @@ class Roster:
 
     @property
     def has_strangers(self) -> bool:
-        """Whether one that was taken over has yet to say where it stands."""
+        """Whether one that was taken over has yet to introduce itself."""
         return any(local.is_stranger for local in self.workers.values())
 
     def processes(self) -> dict[str, list[Process]]:

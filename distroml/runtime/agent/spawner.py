@@ -59,7 +59,7 @@ STOP_POLL_S = 0.02
 ADOPT_TIMEOUT_S = AGENT_GRACE_S
 """How long an earlier agent's forkserver, which may be busy, is waited for; later its workers have given up."""
 ADOPT_PAUSE_S = 0.05
-"""Between two attempts where it closed the connection before it told what it has."""
+"""Pause before a retry if it closed the connection without listing its workers."""
 
 _log = logging.getLogger(__name__)
 
@@ -68,17 +68,18 @@ WorkerId = tuple[str, int]
 
 _DEFAULTS = {
     "OMP_NUM_THREADS": "1",
-    "PYTHONHASHSEED": "0",  # or each node has an order of its own for a set of labels
+    "PYTHONHASHSEED": "0",  # or a set of labels iterates differently on each node
 }
 
 
 def environment(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Of workers: what the node was started with, and what is missing there or would make results differ.
+    """The workers' environment: the node's own, plus missing defaults and what reproducible results
+    need.
 
     The node's secrets are left out: each worker gets those of its job.
     """
     made = {**_DEFAULTS, **without_secrets(inherited)}
-    if made["PYTHONHASHSEED"] in ("", "random"):  # as many images of containers have it
+    if made["PYTHONHASHSEED"] in ("", "random"):  # as in many container images
         made["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
     made[FILLED_IN] = ",".join(name for name in _DEFAULTS if made[name] != inherited.get(name))
     return made
@@ -89,7 +90,7 @@ class SpawnEvents(msgspec.Struct, frozen=True, kw_only=True):
 
     ready: Callable[[], None]
     running: Callable[[Running], None]
-    """A worker that an earlier agent spawned; all of them are told before ``ready``."""
+    """A worker that an earlier agent spawned; all of them are announced before ``ready``."""
     spawned: Callable[[WorkerId, int], None]
     failed: Callable[[WorkerId, str], None]
     exited: Callable[[int, int], None]
@@ -112,7 +113,7 @@ class Spawner:
         self._process: asyncio.subprocess.Process | None = None
         self._pid: int | None = None
         self._level = FIRST
-        """Up to which the forkserver knows what a specification may have."""
+        """The newest level whose specs the forkserver can read."""
         self._told = ""
         """What the forkserver said of its imports."""
         self._exit_code: int | None = None
@@ -133,7 +134,8 @@ class Spawner:
         self.task = asyncio.create_task(self._keep_running(), name="forkserver")
 
     async def adopted(self) -> None:
-        """Wait until all workers of an earlier agent were told, or it is known that there are none."""
+        """Wait until all workers of an earlier agent were announced, or it is known that there are
+        none."""
         await self._looked.wait()
 
     def replace(self, why: str) -> None:
@@ -237,7 +239,7 @@ class Spawner:
             await self._end()
 
     async def _follow(self, reader: asyncio.StreamReader, ready_timeout_s: float) -> bool:
-        """Hand on what a forkserver tells until it ends; returns whether it ever became ready."""
+        """Dispatch a forkserver's messages until it ends; returns whether it ever became ready."""
         was_ready = False
         async with asyncio.timeout(ready_timeout_s) as patience:
             async for message in read_messages(reader, FromForkserver):
@@ -288,7 +290,7 @@ class Spawner:
                 self._events.exited(pid, status)
 
     async def _end(self) -> None:
-        """Have the forkserver kill its workers and exit, and see the process out."""
+        """Have the forkserver kill its workers and exit, and wait for it."""
         self.ready = False
         pid, process = self.pid, self._process
         self._process = self._pid = None
@@ -319,7 +321,7 @@ def _end_of(exit_code: int | None) -> str:
 
 
 def _lives(pid: int) -> bool:
-    """Whether a process that is no child of this one is there."""
+    """Whether a process that is not our child exists."""
     try:
         os.kill(pid, 0)
     except (ProcessLookupError, PermissionError):

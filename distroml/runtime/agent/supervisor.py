@@ -4,8 +4,8 @@
 is which rank) and tells each what to join, spawns what is missing and kills what is left over; it may be called at
 any time and any number of times. Everything observed ends up in ``facts``.
 
-A worker speaks through two wires that are not ordered with each other: its own socket (last words) and the
-forkserver (its exit); ``exits`` settles what comes of that.
+A worker's end arrives on two channels, in either order: its own socket (last messages) and the
+forkserver (its exit). ``exits`` reconciles them.
 """
 
 from __future__ import annotations
@@ -39,18 +39,20 @@ from distroml.runtime.replicas.for_workers import ALONE, ForWorkers
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
 TEND_S = 0.1
-"""How often logs are read and patience is checked."""
+"""How often logs are read and timeouts are checked."""
 
 
 class Supervisor:
     """Runs this node's workers.
 
     Args:
-        current: whether the log has taken this incarnation in; once true, it stays true. What the state says before may be
-            of an earlier life that had the same number, where its directory was lost.
+        current: whether the log has registered this incarnation; once true, it stays true. Until
+            then the state may describe an earlier incarnation with the same number, if the
+            directory was lost.
         changed: called after every change of ``facts`` that others should hear of soon.
-        arrived: called with a barrier at which a local rank stands, that rank, and its value.
-        rank_host: the address at which ranks listen for those of other nodes; empty: as the settings say.
+        arrived: called with a barrier at which a local rank waits, that rank, and its value.
+        rank_host: the address at which ranks listen for those of other nodes; empty: as the
+            settings say.
         copies: keeps copies of shards on other nodes, and brings what workers are to read.
         folders: does the same for code and the working directories of scripts.
         spawner: makes what forks the workers.
@@ -79,7 +81,7 @@ class Supervisor:
         self._copies, self._folders = copies, folders
         self._monotonic = monotonic
         self._state = self._active = ClusterState()
-        """What the log says; the same with jobs that have not ended only, of which there are few."""
+        """The replicated state, and the same reduced to the few active jobs."""
         self._awaited: set[tuple[str, int]] = set()
         """Planned generations (with their run) whose other ranks cannot be met yet."""
         self._keys = KeyExchange()
@@ -123,7 +125,8 @@ class Supervisor:
     async def start(self, *, warm: bool) -> None:
         """Open the control socket; with ``warm`` start the forkserver too (a node with slots).
 
-        Workers that an earlier agent left are taken over first, as far as they say in time where they stand.
+        Workers that an earlier agent left are taken over first, if they introduce themselves in
+        time.
 
         Raises:
             OSError: the data directory or the socket cannot be used.
@@ -176,7 +179,7 @@ class Supervisor:
 
     @property
     def unfit(self) -> str:
-        """Why no worker can be started here; empty while nothing speaks against it."""
+        """Why no worker can be started here; empty if no problem is known."""
         return self._spawner.unfit
 
     @property
@@ -207,7 +210,7 @@ class Supervisor:
         if not self._current():
             return
         if self._roster.has_strangers:
-            return  # whose work cannot be shared out before it is known which it is
+            return  # ranks cannot be assigned until adopted workers have reported theirs
         self._awaited.clear()
         jobs = {job.run_id: job for job in state.jobs.values()}
         shares = duties(
@@ -300,7 +303,8 @@ class Supervisor:
         path = Path(plan.log_path)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            # A node whose data directory was put back may have left one, whose lines are no news.
+            # A restored data directory may hold an old log of this name, whose lines must not be
+            # reported again.
             path.unlink(missing_ok=True)
             self._spawner.spawn(plan)
         except (OSError, ValueError) as error:
@@ -387,7 +391,7 @@ class Supervisor:
         told = local.take(message)
         match message:
             case control.Progress(generation=generation, metrics=metrics) if metrics:
-                # True of its steps even if it has another generation by now.
+                # Its metrics for that generation are valid even if it has moved on.
                 rank = local.rank_in(generation)
                 if rank is not None:
                     fact = msgspec.structs.replace(local.fact, generation=generation, rank=rank)
@@ -429,14 +433,14 @@ class Supervisor:
             self._prune_when_due()
 
     def tend(self) -> None:
-        """Read the logs, and stop waiting for what should long have happened."""
+        """Read the logs and enforce timeouts."""
         self._exits.tend()
 
     def _prune_when_due(self) -> None:
         if self._folders is not None:
             busy = {run_id for (run_id, _), local in self._workers.items() if local.alive}
             self._folders.sweep_when_due(self._settings.runs_dir, busy)
-        if self._output.prune_due and self._current():  # before, it knows too few jobs
+        if self._output.prune_due and self._current():  # until then, the state lacks some jobs
             self._output.prune(
                 {job.run_id for job in self._state.jobs.values()},
                 {worker for worker, local in self._workers.items() if local.alive},

@@ -1,7 +1,7 @@
-"""What local workers put out on its way into history: their metrics, and the lines of their log files.
+"""Sends local workers' metrics and log lines to history.
 
-Training does not suffer from what happens to either, so nothing here raises. The log files of runs that are over
-are removed here as well.
+A problem with either must not affect training, so nothing here raises. The log files of runs that
+are over are removed here as well.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class WorkerOutput:
         self._pruning: asyncio.Task[None] | None = None
 
     def ship_metrics(self, fact: WorkerFact, metrics: tuple[MetricRecord, ...]) -> None:
-        """Metrics that a worker told of."""
+        """Forward the metrics that a worker reported."""
         with _telemetry_may_fail():
             self._sink.metrics(fact, metrics)
 

@@ -102,7 +102,8 @@ class WorkerServer:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """Reads into a buffer that is there: asyncio's streams take 256 KiB of fresh memory for each read of a few bytes."""
+    """Reads into a preallocated buffer: asyncio's streams take 256 KiB of fresh memory for each
+    read of a few bytes."""
 
     def __init__(self, server: WorkerServer) -> None:
         self._server = server

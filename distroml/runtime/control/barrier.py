@@ -1,14 +1,15 @@
 """Where all ranks of a generation meet in the control plane: who has arrived, and when all may go on. Pure.
 
-A rank *arrives* at a named barrier with a value. Once every rank of its generation has, all are *released* with the
-largest value, so a barrier is also how ranks agree on a step. An agent speaks for its ranks (``Standing``), and
-whoever leads gathers (``Gatherings``); ``barrier_wire`` carries the messages.
+A rank *arrives* at a named barrier with a value. Once every rank of its generation has, all are
+*released* with the largest value, so a barrier is also how ranks agree on a step. An agent speaks
+for its ranks (``Standing``), and the leader collects the arrivals (``Gatherings``);
+``barrier_wire`` carries the messages.
 
-Both facts, "these ranks have arrived" and "all have arrived", stay true for ever. So any message may be lost,
-repeated, late or told by a deposed leader, and only the generation has to fence them. It is level-triggered:
-an agent repeats what it waits for until it is answered, and a leader that still misses ranks asks their agents, who
-also tell of barriers that they have passed. That is all a new leader needs. A name stands for one meeting: of the
-same ranks in the same generation, once.
+Both facts, "these ranks have arrived" and "all have arrived", stay true for ever. So any message
+may be lost, repeated, late or sent by a deposed leader, and only the generation has to fence them.
+It is level-triggered: an agent repeats what it waits for until it is answered, and a leader that
+still misses ranks asks their agents, who also report barriers that they have passed. That is all a
+new leader needs. A name stands for one meeting: of the same ranks in the same generation, once.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from distroml.spec import MAX_WORKERS
 
 MAX_NAME_CHARS: Final = 128
 MAX_OPEN: Final = 16
-"""Barriers of one generation at which one rank may stand at the same time."""
+"""Barriers of one generation at which one rank may wait at the same time."""
 MAX_GATHERED: Final = 64
 """Barriers of one generation that a leader gathers at the same time."""
 MAX_EARLY: Final = 1024
@@ -63,7 +64,7 @@ class Barrier(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Arrived(Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """agent -> leader: these of its ranks stand there; ``value`` is their largest."""
+    """agent -> leader: these of its ranks have arrived; ``value`` is their largest."""
 
     barrier: Barrier
     ranks: _Ranks
@@ -71,7 +72,7 @@ class Arrived(Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Asked(Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """leader -> agent: ranks of yours are missing there; what do you know of it?"""
+    """leader -> agent: some of your ranks are missing at this barrier; report its state."""
 
     barrier: Barrier
 
@@ -92,7 +93,7 @@ class Awaited(Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 BarrierMessage = Arrived | Asked | Released | Awaited
 Outgoing = tuple[str, BarrierMessage]
-"""To which node."""
+"""A destination node and a message."""
 Roster = Mapping[str, frozenset[int]]
 """The ranks of a generation by node."""
 
@@ -128,7 +129,8 @@ class Rosters:
 
 
 def is_present(job: Job | None, generation: RunGeneration) -> bool:
-    """Whether it is the newest generation of a run that has not ended, or trains until that one relieves it."""
+    """Whether it is the newest generation of a run that has not ended, or trains until that one
+    replaces it."""
     return (
         job is not None
         and job.status not in TERMINAL
@@ -147,7 +149,7 @@ def is_to_come(job: Job | None, generation: RunGeneration) -> bool:
 
 
 class Standing:
-    """An agent's part: at which barriers its ranks stand, and which they have passed.
+    """An agent's part: at which barriers its ranks wait, and which they have passed.
 
     A passed barrier is needed only while some other rank has not heard of its release. It can be pushed out by
     ``MAX_KEPT`` later ones, all of which that rank took part in, while its agent repeats.
@@ -161,10 +163,11 @@ class Standing:
         self._passed = _Passed()
 
     def arrive(self, barrier: Barrier, rank: int, value: int) -> Released | Arrived:
-        """A rank of this agent arrives; its first word counts. Returns its release, or what to tell the leader.
+        """A rank of this agent arrives; only its first value counts. Returns its release, or what
+        to tell the leader.
 
         Raises:
-            NotTaken: it stands at ``MAX_OPEN`` other barriers.
+            NotTaken: it is waiting at ``MAX_OPEN`` other barriers.
         """
         passed = self._passed.value(barrier)
         if passed is not None:
@@ -193,7 +196,7 @@ class Standing:
         return _arrived(asked.barrier, ranks) if ranks else None
 
     def waiting(self, barrier: Barrier) -> tuple[int, ...]:
-        """Ranks of this agent that stand there."""
+        """Ranks of this agent that are waiting at the barrier."""
         return tuple(self._waiting.get(barrier, ()))
 
     def unanswered(self) -> list[Arrived]:
@@ -201,12 +204,12 @@ class Standing:
         return [_arrived(barrier, ranks) for barrier, ranks in self._waiting.items()]
 
     def repeat(self) -> list[Arrived]:
-        """What has not been answered since it was asked for this before: so the newest is given its time."""
+        """The arrivals still unanswered since the previous call; newer ones get more time."""
         due, self._due = self._due, set(self._waiting)
         return [_arrived(barrier, self._waiting[barrier]) for barrier in due & self._due]
 
     def forget(self, over: Iterable[RunGeneration]) -> None:
-        """Those generations have ended: who waits there is not released any more."""
+        """Drop ended generations; their waiting ranks will not be released."""
         gone = set(over)
         self._waiting = {b: r for b, r in self._waiting.items() if b.generation not in gone}
         self._passed.forget(gone)
@@ -306,7 +309,7 @@ class Gatherings:
 
 
 class NotTaken(Exception):
-    """A message that says what cannot be; ``reason`` is a counter's name."""
+    """An invalid or impossible message; ``reason`` is a counter's name."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)

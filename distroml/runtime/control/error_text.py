@@ -1,6 +1,7 @@
 """What an exception of the user's code says, as text that can be shown and sent.
 
-Anything may be raised: exceptions that cannot print themselves, whose text has megabytes, or that no encoding has.
+Anything may be raised: exceptions that cannot print themselves, whose text has megabytes, or whose
+text cannot be encoded.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def traceback_of(error: BaseException) -> str:
         return "".join(traceback.format_list(_own_frames(error)[-1:]))
     try:
         text = "".join(traceback.format_exception(error))
-    except Exception:  # of its own making: an odd cause, note or attribute
+    except Exception:  # the error has a malformed cause, note or attribute
         text = "".join(traceback.format_tb(error.__traceback__)) + summary_of(error)
     told = _text_of(error)
     if len(told) > MAX_ERROR_BYTES:  # or else it would leave no room for where it was raised
@@ -43,7 +44,8 @@ def traceback_of(error: BaseException) -> str:
 
 
 def clip(text: str, limit_bytes: int, keep_end: bool = False) -> str:
-    """The beginning, or the end, of ``text`` in at most ``limit_bytes`` of UTF-8; what that lacks becomes ``?``.
+    """The beginning, or the end, of ``text`` in at most ``limit_bytes`` of UTF-8; unencodable
+    characters become ``?``.
 
     Secrets are masked first.
     """

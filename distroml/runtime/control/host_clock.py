@@ -1,7 +1,7 @@
 """The clock by which an agent and its workers tell when something happened.
 
-It shows Unix time as the host did when the node started, and goes on evenly from there, whoever sets the host's clock
-meanwhile. The leader knows how far it is from its own.
+It starts at the host's Unix time when the node starts and then runs monotonically, even if the
+host's clock is set. The leader knows its offset.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import time
 
 VARIABLE = "_DISTROML_CLOCK_AHEAD_S"
-"""Tells a forkserver what the clock of its agent is ahead of the time since the host was started."""
+"""Gives a forkserver the offset of its agent's clock from the time since boot."""
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """Goes on while the host sleeps."""
 _AHEAD_S = float(os.environ.get(VARIABLE) or time.time() - time.clock_gettime(_CLOCK))

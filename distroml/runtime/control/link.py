@@ -1,13 +1,14 @@
-"""The worker's line to its agent: one Unix socket, a reading thread and a writing thread.
+"""The worker's connection to its agent: one Unix socket, a reading thread and a writing thread.
 
-The step loop never waits for the agent. Lifecycle frames (hello, phases, shards, the last word) are queued and
-never dropped; metrics are gathered for up to 100 ms and, where the agent does not read, the oldest are dropped
-and counted. A pulse goes out while nothing else does, with how long the step loop has been waiting for other ranks:
-that tells a worker that hangs from those that wait for it.
+The step loop never waits for the agent. Lifecycle frames (hello, phases, shards, the final message)
+are queued and never dropped; metrics are gathered for up to 100 ms and, where the agent does not
+read, the oldest are dropped and counted. A heartbeat (*pulse*) goes out while nothing else does,
+with how long the step loop has been waiting for other ranks: that distinguishes a worker that hangs
+from those that wait for it.
 
-End of file means that the agent is gone. Training goes on without it for a while, since an agent that crashed comes
-back: it is greeted anew and told again what the one before may have taken to its grave. If none comes, the process
-ends, since nobody is left to watch it.
+End of file means that the agent is gone. Training goes on without it for a while, since an agent
+that crashed comes back: the worker says hello again and resends what may have been lost in the
+crash. If none comes, the process ends, since nobody is left to watch it.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ PROGRESS_INTERVAL_S = 0.1
 MAX_PENDING_METRICS = 4096
 MAX_METRICS_PER_FRAME = 1024
 MAX_REPEATED_METRICS = MAX_PENDING_METRICS
-"""The newest ones, which an agent that crashed may have taken and not yet written (it takes some 50 ms for that, but one that
-comes back is told at once what has gathered)."""
+"""The newest metrics are resent, since a crashed agent may not have written them. Writing takes
+only about 50 ms, but a restarted agent receives the whole backlog at once."""
 MAX_LIFECYCLE_FRAMES = 4096
 """An agent that leaves this many frames unread counts as dead."""
 READ_BYTES = 65_536
@@ -94,8 +95,9 @@ class ControlLink:
         on_message: called in the reading thread with each message of the agent.
         waiting_s: for how long the step loop has been in its present collective; 0 outside of one.
         hello: what the agent is greeted with on each connection; None: the test says it.
-        on_agent_gone: called with the reason in whichever thread sees it; never returns. Also where the line is of no use
-            for another reason: a worker that is mute or deaf would be taken for one that hangs.
+        on_agent_gone: called with the reason in whichever thread sees it; never returns. Also
+            called if the connection is unusable for another reason, since the worker would then
+            appear to hang.
 
     Raises:
         OSError: the agent cannot be reached within ``CONNECT_TIMEOUT_S``.
@@ -127,7 +129,7 @@ class ControlLink:
         self._sent: deque[MetricRecord] = deque(maxlen=MAX_REPEATED_METRICS)
         """The newest of the present generation that an agent was sent."""
         self._position: Position | None = None
-        """News of the step loop that are not yet queued."""
+        """Progress of the step loop that is not yet queued."""
         self._last: Position | None = None
         """The progress message that a pulse repeats."""
         self._marks: Marks | None = None
@@ -156,7 +158,8 @@ class ControlLink:
             self._wake.notify()
 
     def progress(self, position: Position, records: Sequence[MetricRecord] = ()) -> None:
-        """Tell where the worker is; sent at the next 100 ms mark. Costs a lock and an append."""
+        """Report the worker's position; sent at the next 100 ms mark. Costs a lock and an
+        append."""
         with self._wake:
             idle = self._position is None
             self._position = position
@@ -167,7 +170,7 @@ class ControlLink:
                 self._wake.notify()
 
     def phase(self, position: Position, marks: Marks | None = None) -> None:
-        """Tell a change of phase now."""
+        """Report a change of phase now."""
         with self._wake:
             self._gather_progress()  # or else it would become the last word
             if self._last is None or self._last.generation != position.generation:
@@ -177,7 +180,8 @@ class ControlLink:
             self.send(_progress(position, marks=marks))
 
     def leave_behind(self, heir: socket.socket, message: Failed | Finished) -> None:
-        """Have the forkserver send ``message`` where this process ends before it has (``last_words``)."""
+        """Have the forkserver send ``message`` if this process ends without sending it
+        (``last_words``)."""
         with self._wake:
             leave(heir, encode_frame(message), self._socket)
 
@@ -204,7 +208,7 @@ class ControlLink:
             self._lifecycle.append(_progress(self._last, metrics=part, waiting_s=self._waiting_s()))
 
     def _pulse(self) -> None:
-        """Repeat where the worker is, since there are no news; the lock is held."""
+        """Repeat where the worker is, since there is no news; the lock is held."""
         if self._last is not None:
             self._lifecycle.append(_progress(self._last, waiting_s=self._waiting_s()))
 
@@ -273,7 +277,7 @@ class ControlLink:
             self._reconnect(reason)
 
     def _read_to_the_end(self) -> str:
-        """Take the agent's messages until its connection ends; why it did."""
+        """Take the agent's messages until its connection ends, and return the reason."""
         frames: FrameReader[ToWorker] = FrameReader(ToWorker)
         while True:
             try:

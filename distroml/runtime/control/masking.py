@@ -15,9 +15,9 @@ import msgspec
 
 MASKED = "***"
 SHORTEST_PART_CHARS = 4
-"""A shorter line of a secret that has several, such as a brace of JSON, tells nothing."""
+"""Shorter lines of a multi-line secret, such as a JSON brace, reveal nothing."""
 MAX_HELD_CHARS = 1024 * 1024
-"""Of secrets that overlap without an end."""
+"""Limit on the text held back for an endless chain of overlapping secrets."""
 
 _Value = TypeVar("_Value")
 
@@ -46,7 +46,8 @@ class Mask:
         return "".join([*parts, text[at:]])
 
     def split(self, text: str) -> tuple[str, str]:
-        """Of a text that goes on: what can be shown, masked, and its end, which may turn out to be a secret."""
+        """Split streaming text into a masked part that is safe to show, and a tail that may be the
+        start of a secret."""
         cut = min((_beginning(form, text) for form in self._forms), default=len(text))
         for begin, end in self._spans(text) if cut < len(text) else ():
             if begin < cut < end:  # a whole secret ends as another one begins
@@ -100,7 +101,8 @@ def _forms_of(secret: str) -> set[str]:
 
 
 def _beginning(form: str, text: str) -> int:
-    """From where on the text is the beginning of ``form``; its length if it does not end so."""
+    """The offset at which the text ends in a prefix of ``form``; the text's length if it
+    does not."""
     at = text.find(form[0], max(0, len(text) - len(form) + 1))
     while at >= 0 and not form.startswith(text[at:]):
         at = text.find(form[0], at + 1)

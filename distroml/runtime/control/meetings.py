@@ -25,7 +25,7 @@ class BarrierTimeout(NotMet):
 
 
 class Meetings:
-    """Barriers that this rank stands at; for any thread.
+    """The barriers at which this rank is waiting. Thread-safe.
 
     Args:
         send: queues a frame to the agent.
@@ -38,9 +38,9 @@ class Meetings:
         self._open: dict[str, int | None] = {}
         """Value of each barrier whose outcome was not taken yet; None until it is released."""
         self._stands: dict[str, Arrive] = {}
-        """What was said of barriers that are not released yet."""
+        """The arrival messages of barriers that are not released yet."""
         self._missing: dict[str, tuple[int, ...]] = {}
-        """Ranks that were missing at a barrier when that was last told."""
+        """The ranks last reported missing at each barrier."""
         self._ended = ""
 
     def join(self, generation: int) -> None:
@@ -57,7 +57,8 @@ class Meetings:
             return list(self._stands.values())
 
     def arrive(self, name: str, value: int = 0) -> None:
-        """Tell that this rank stands at ``name``, and go on; ``agreed`` or ``wait`` gives the outcome.
+        """Announce this rank's arrival at ``name`` without blocking; ``agreed`` or ``wait`` gives
+        the outcome.
 
         Raises:
             ValueError: the name is empty or too long, the value takes more than 64 bits, or ``MAX_OPEN`` others are
@@ -118,9 +119,10 @@ class Meetings:
         return self.wait(name, timeout_s)
 
     def take(self, message: Released | Awaited) -> None:
-        """The agent told that all have arrived, or who has not; called in the reading thread."""
+        """Handle a release, or a list of missing ranks; called in the reading thread."""
         with self._changed:
-            # What is of an earlier generation may still be on its way, and a name comes again in each.
+            # Messages of an earlier generation may still arrive, and each generation reuses the
+            # names.
             if message.generation != self._generation or message.name not in self._stands:
                 return
             match message:

@@ -36,7 +36,7 @@ AGENT_GRACE_S = 10.0
 PULSE_S = 0.5
 """A worker whose control thread lives says so at least this often."""
 MAX_METRIC_NAMES = 64
-"""Of one metric record; with more, the first in name order are kept."""
+"""Limit per metric record; with more, the first in name order are kept."""
 MAX_METRIC_NAME_CHARS = 128
 
 
@@ -54,10 +54,11 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     checkpoint: Checkpoint | None
     """The newest committed one; None: from scratch. The same for all ranks of a generation."""
     weights_only: bool = False
-    """Of the checkpoint only the model is taken: the run begins at step 0 with it."""
+    """Load only the model from the checkpoint: the run begins at step 0 with it."""
     resume_step: int = 0
-    """Steps that a rank or the checkpoint has, as the coordinator believed: what it then commits late lies no further. If the
-    last one that had them is gone, the generation is over before it begins."""
+    """The step that the coordinator believes a rank or the checkpoint has reached; no late commit
+    goes beyond it. If the last holder of that state is gone, the generation ends before it begins.
+    """
     at_boundary: bool = False
     """A planned change: the ranks leave the present generation together after a whole step. Otherwise at once."""
     host: str = ""
@@ -65,7 +66,7 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     local_world_size: int = 1
     """Ranks on its node; this and what follows are told to scripts only."""
     node_rank: int = 0
-    """Place of its node among those that have ranks, in the order of these."""
+    """Index of its node among the nodes that have ranks, in rank order."""
     node_count: int = 1
 
     @property
@@ -172,7 +173,7 @@ class Parked(Struct, frozen=True, tag=True, kw_only=True):
     reason: str
     """What broke, or that the agent asked."""
     has_state: bool = True
-    """False where it never got one; ``step`` is what it was to begin with then."""
+    """False if it never received any state; ``step`` is then the step that it was to start from."""
     bereft: bool = False
     """It left since no rank had the state that the generation was to go on from."""
     program_end: ProgramEnd | None = None
@@ -195,7 +196,7 @@ class ShardAbandoned(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Arrive(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank stands at a barrier of its generation; see ``barrier``."""
+    """This rank has arrived at a barrier of its generation; see ``barrier``."""
 
     generation: int
     name: BarrierName
@@ -206,18 +207,19 @@ class NeedCheckpoint(Struct, frozen=True, tag=True, kw_only=True):
     """This rank is about to read a checkpoint of the store ``local``: its files are to be on this node."""
 
     number: int
-    """Comes back with the answer."""
+    """Request id, echoed in the reply."""
     checkpoint: Checkpoint
     manifest_only: bool = False
     mend: bool = False
-    """It has read broken bytes: what is here is to be compared, and replaced from other nodes."""
+    """The rank has read corrupt bytes: verify the local files and replace bad ones from other
+    nodes."""
 
 
 class NeedCode(Struct, frozen=True, tag=True, kw_only=True):
     """The blobs of the job's code are to be on this node."""
 
     number: int = 0
-    """Comes back with the answer."""
+    """Request id, echoed in the reply."""
 
 
 class NeedFolder(Struct, frozen=True, tag=True, kw_only=True):
@@ -284,7 +286,7 @@ class Save(Struct, frozen=True, tag=True, kw_only=True):
 
     generation: int
     request: int
-    """Counts the requests of the run; an answered one asks for nothing."""
+    """The request's number within the run; one that was already answered is ignored."""
 
 
 class Vacate(Struct, frozen=True, tag=True, kw_only=True):
@@ -295,7 +297,7 @@ class Vacate(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Committed(Struct, frozen=True, tag=True, kw_only=True):
-    """The log's newest checkpoint of the run that is good is another one now; later ones may refer to its tensors."""
+    """The run has a different newest good checkpoint; later ones may refer to its tensors."""
 
     checkpoint: Checkpoint | None
 
@@ -315,7 +317,8 @@ class Released(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Awaited(Struct, frozen=True, tag=True, kw_only=True):
-    """A barrier still waits for these ranks, or for more where they are many; told where the wait is long."""
+    """The ranks that a barrier still waits for, truncated if there are many; sent if the wait is
+    long."""
 
     generation: int
     name: str
@@ -328,7 +331,7 @@ class CheckpointHere(Struct, frozen=True, tag=True, kw_only=True):
     number: int
     problem: str = ""
     kind: FailureKind = FailureKind.ERROR
-    """Of the problem."""
+    """The kind of problem, if any."""
 
 
 class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
@@ -416,7 +419,7 @@ class Exited(Struct, frozen=True, tag=True, kw_only=True):
 
     pid: int
     status: int
-    """As of ``subprocess``: negative for a signal."""
+    """As in ``subprocess``: negative for a signal."""
 
 
 FromForkserver = Ready | Unfit | Spawned | Running | SpawnFailed | Exited

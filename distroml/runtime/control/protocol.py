@@ -1,4 +1,4 @@
-"""The version of what a worker says and hears, and how nodes of different versions keep their workers apart.
+"""The version of the worker protocol, and how nodes of different versions keep their workers apart.
 
 During an upgrade some nodes run older workers than others. Ranks of different versions would send each other what the
 other one cannot read, or compute a step differently, so a generation has workers of one version only. Whoever leads sees to it
@@ -13,15 +13,16 @@ from typing import Final
 FIRST_PROTOCOL: Final = 1
 """Version of workers on nodes that do not report one."""
 WORKER_PROTOCOL: Final = 2
-"""Version of this program's workers. Raise it when a worker of the version before could not take part in the same
-generation, or could not be looked after by an agent of this one: when messages of ``control``, or anything that ranks
-send each other, change so that the other side misreads them, and when the same step would end in other bits. An
-upgrade to a higher number ends the workers of each node as it restarts, so do not raise it without need.
-"""
+"""Version of this program's workers. Raise it when a worker of the version before could not take
+part in the same generation, or could not be looked after by an agent of this one: when messages of
+``control``, or anything that ranks send each other, change so that the other side misreads them,
+and when the same step would give bitwise different results. An upgrade to a higher number ends the
+workers of each node as it restarts, so do not raise it without need."""
 
 
 FILLED_IN: Final = "DISTROML_FILLED_IN"
-"""Variable that names those which the agent gave its workers because the node has none. Scripts are run without them."""
+"""Lists the variables that the agent set for its workers because the node did not. Scripts are run
+without them."""
 
 
 def rendezvous_prefix(generation: int) -> str:
@@ -30,7 +31,7 @@ def rendezvous_prefix(generation: int) -> str:
 
 
 def address_key(generation: int, rank: int) -> str:
-    """The key under which Gloo publishes where a rank is to be met."""
+    """The key under which Gloo publishes a rank's address."""
     return f"{rendezvous_prefix(generation)}0/{rank}"
 
 

@@ -28,7 +28,7 @@ LOOK_S = 0.1
 
 
 class Supply:
-    """What this process waits for; for any thread.
+    """What this process waits for; thread-safe.
 
     Args:
         send: queues a frame to the agent.

@@ -1,8 +1,9 @@
 """Which code a process runs: the sources of the entry module and of the user's own modules that it imported.
 
-Ranks that run different code would train different things and never notice, so they compare. Modules are known by name and
-text, not by place: two hosts may have the same files in other folders, with other line endings. What has no text says
-nothing: compiled modules, namespace packages, modules that a program made itself. Libraries are the environment's matter.
+Ranks that run different code would train different things and never notice, so they compare.
+Modules are compared by name and source, not by path: two hosts may have the same files in other
+folders, with other line endings. Modules without source are ignored: compiled modules, namespace
+packages, modules that a program made itself. Libraries are the environment's matter.
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ def digest_of(sources: Sources) -> bytes:
 def differing(by_rank: Sequence[Sources]) -> dict[str, list[int]]:
     """Modules whose text differs from the first rank's that has them, with the ranks where it does.
 
-    A module that only some have imported is no difference: what decides that is in the text of another one.
+    A module that only some ranks import does not count: the decision to import it is in another
+    module's source.
     """
     first: Sources = {}
     found: dict[str, list[int]] = {}
@@ -124,7 +126,7 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
         step: of that checkpoint.
 
     Raises:
-        InvalidSpec: a module has another text by now; names it. It would be the same the next time.
+        InvalidSpec: a module has changed; names it. A retry would not help.
     """
     differs = differing([values.get(CODE_VALUE, {}), _loaded.sources])
     if differs:
