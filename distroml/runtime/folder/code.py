@@ -16,7 +16,7 @@ from distroml.runtime.folder.union import Entries, by_path, parents_of
 from distroml.trees import Entry, name_of
 
 MAX_FETCHES = 8
-"""Each replaces a damaged blob, which shows only when it is read."""
+"""Limit on refetches. Each replaces one damaged blob, which is detected only when it is read."""
 
 _T = TypeVar("_T")
 
@@ -53,7 +53,7 @@ def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
 
 
 def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
-    """The result of ``read``, which is tried again after ``fetch`` where it misses a blob."""
+    """The result of ``read``, which is tried again after ``fetch`` if a blob is missing."""
     for _ in range(MAX_FETCHES):
         try:
             return read()
@@ -63,10 +63,11 @@ def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
 
 
 def place(entry: Entry, root: Path, blobs: BlobDirectory, *, in_place: bool = False) -> None:
-    """Make an entry below ``root``, instead of whatever is in its way. Nothing is written through a link.
+    """Make an entry below ``root``, replacing whatever is in its way. Nothing is written through a
+    link.
 
     Args:
-        in_place: a process that has the file open is to go on with it.
+        in_place: keep the inode, so that a process that has the file open can keep using it.
     """
     for parent in reversed([root / one for one in parents_of(entry.path)]):
         _make_directory(parent)

@@ -1,4 +1,5 @@
-"""When a file that a script has deleted is given up. It may delete its last save before the next one is whole on all nodes."""
+"""Decides when a script's deletion of a file is final. It may delete its last save before the next
+is complete on all nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ class Deletions:
         self._gone_s: dict[str, float] = {}
 
     def final(self, entries: Entries, gone: set[str], now_s: float, *, saving: bool) -> set[str]:
-        """Those that no restart on this node will miss: they were replaced or moved, or nothing has followed."""
+        """The deleted files that no restart on this node will miss: they were replaced or moved, or
+        nothing has followed."""
         self._gone_s = {path: self._gone_s.get(path, now_s) for path in gone}
         if not gone:
             return gone
@@ -41,7 +43,8 @@ class Deletions:
 
 
 def still_needed(gone: Collection[str], ledger: Ledger, committed: KeptFolder | None) -> set[str]:
-    """Those in checkpoint directories that may be the newest of which all nodes have committed their parts."""
+    """The deleted files in checkpoint directories that may be the newest one that all nodes have
+    committed."""
     if ledger.node_count == 1:
         return set()
     parts = committed.parts if committed and committed.since == ledger.since else ()

@@ -22,7 +22,7 @@ _NEVER_EMPTY: Final = (".pt", ".pth", ".ckpt", ".safetensors", ".json", ".pkl", 
 
 
 def is_complete(path: str, descriptor: int, size_bytes: int) -> bool | None:
-    """None where that cannot be told."""
+    """Whether the file is complete; None if its format does not show that."""
     head = os.pread(descriptor, HEAD_BYTES, 0)
     try:
         if not head:

@@ -1,4 +1,4 @@
-"""Holds a file still while it is read.
+"""Keeps a file from changing while it is read.
 
 Linux grants a read lease (fcntl(2)) only on a file that nobody has open for writing, and whoever opens it for that waits until
 the lease is given up. So even a file that is rewritten all the time can be copied whole. On file systems without leases ``/proc``
@@ -45,7 +45,8 @@ class Held:
         os.close(self.descriptor)
 
     def freeze(self, patience_s: float = 0.0) -> bool:
-        """Keep writers out from now on; False where one has the file open for longer than ``patience_s``."""
+        """Keep writers out from now on; False if one has the file open for longer than
+        ``patience_s``."""
         ends_s = time.monotonic() + patience_s
         while not self.link and not self._lease():
             if time.monotonic() >= ends_s:
@@ -54,7 +55,8 @@ class Held:
         return True
 
     def has_changed(self) -> bool:
-        """Since ``freeze``: the kernel takes a lease away from who keeps a writer waiting for long."""
+        """Whether it has changed since ``freeze``: the kernel breaks a lease that blocks a writer
+        for too long."""
         return self._stamp() != self.stamp
 
     def is_appended_to(self) -> bool:
@@ -63,7 +65,8 @@ class Held:
 
     def _lease(self) -> bool:
         try:
-            # That a writer waits is told by a signal; this one is ignored, where SIGIO would end the process.
+            # A waiting writer triggers a signal. SIGURG is ignored by default, whereas SIGIO would
+            # end the process.
             fcntl.fcntl(self.descriptor, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         except OSError as error:
@@ -82,7 +85,8 @@ class Held:
 
 @functools.cache
 def _is_remote(device: int) -> bool:
-    """Network file systems refuse leases in the same words as if somebody were writing."""
+    """Whether it is on a network file system, which refuses leases with the same error as for an
+    active writer."""
     number = f" {os.major(device)}:{os.minor(device)} "
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     return any(

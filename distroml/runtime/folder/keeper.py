@@ -1,4 +1,4 @@
-"""Looks at a working directory, and copies what has become whole since the last look."""
+"""Scans a working directory, and copies the files that were completed since the last scan."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ class Keeper:
             committed: as last heard; None: not known.
         """
         ledger = self._ledger
-        # Before the scan: what happens during it says nothing of the files that it has missed.
+        # Sample these before the scan: later values would say nothing about files that the scan
+        # missed.
         self._scripts, self._stepped_ns, self._now_s = (
             scripts,
             self._writers.stepped_ns(),
@@ -100,7 +101,7 @@ class Keeper:
         for path, stamp in logs.items():
             if self._is_unfinished(
                 names.group_of(path)
-            ):  # which must not come back for a log's sake
+            ):  # a log alone must not bring the directory back
                 ledger.entries.pop(path, None)
                 ledger.settled.pop(path, None)
             else:
@@ -110,7 +111,7 @@ class Keeper:
         return listing
 
     def _changes(self, files: Stamps) -> tuple[dict[str, Stamps], Stamps]:
-        """What is not as it was kept: saves by their groups, and logs."""
+        """What differs from the kept versions: saves by group, and logs."""
         groups: dict[str, Stamps] = defaultdict(dict)
         logs = {}
         for path, stamp in files.items():

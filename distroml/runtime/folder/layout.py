@@ -40,7 +40,7 @@ class RunDirectory:
 
 @contextlib.contextmanager
 def locked(path: Path, check: Check) -> Iterator[None]:
-    """Be the only one, of all threads and processes, who holds ``path``."""
+    """Lock ``path`` exclusively, across threads and processes."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("ab") as file:
         while True:

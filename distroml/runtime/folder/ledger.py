@@ -21,17 +21,18 @@ from distroml.runtime.folder.saves import Stamps
 from distroml.runtime.folder.union import Entries
 
 MAX_FILES = 50_000
-"""That one node keeps of a run. The last tenth is for checkpoints, so that an unpacked dataset does not crowd them out."""
+"""Limit on the files that one node keeps per run. The last tenth is for checkpoints, so that an
+unpacked dataset does not crowd them out."""
 
 
 class Ledger(Struct, kw_only=True):
-    """Changed only by who holds the directory's lock."""
+    """Changed only while holding the directory's lock."""
 
     home: str
     generation: int = 0
-    """Whose scripts work in the directory."""
+    """The generation whose scripts work in the directory."""
     scripts: int = 0
-    """How many of them; 0 once what they left was judged."""
+    """Number of those scripts; 0 once the files that they left have been assessed."""
     saved: bool = False
     """Whether they found something to resume from."""
     since: int = 0
@@ -59,7 +60,8 @@ class Ledger(Struct, kw_only=True):
     deleted: tuple[str, ...] = ()
     unfinished: tuple[str, ...] = ()
     sharded: dict[str, float] = {}
-    """These three are as in ``FolderPart``; each of the last with the monotonic seconds until which that holds."""
+    """These three are as in ``FolderPart``; ``sharded`` also has each entry's expiry (monotonic
+    seconds)."""
     series_began_s: dict[str, float] = {}
 
     def is_log(self, path: str) -> bool:
@@ -70,7 +72,7 @@ class Ledger(Struct, kw_only=True):
         return not new or len(self.entries) + new <= _limit(paths)
 
     def check_room(self, paths: Collection[str]) -> None:
-        """Raise ``OSError`` where these would be too many entries."""
+        """Raise ``OSError`` if these would be too many entries."""
         if not self.has_room(paths):
             raise OSError(errno.EDQUOT, f"the job has more than {_limit(paths):,} files")
 
@@ -83,7 +85,7 @@ _decoder = msgspec.msgpack.Decoder(Ledger)
 
 
 def load(run: RunDirectory) -> Ledger:
-    """An empty one where there is none that counts."""
+    """Load the ledger; an empty one if there is no valid one."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     home = f"{boot} {run.lock.stat().st_ctime_ns}"
     try:
@@ -94,7 +96,7 @@ def load(run: RunDirectory) -> Ledger:
 
 
 def store(run: RunDirectory, data: bytes) -> None:
-    """Replace it, at once, by an encoded one."""
+    """Atomically replace the ledger with an encoded one."""
     following = run.ledger.with_suffix(".next")
     with following.open("wb") as file:
         # Or else ext4 writes the contents out before it renames.

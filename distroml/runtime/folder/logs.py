@@ -1,4 +1,5 @@
-"""Logs are kept as far as they were written, open or not. What is one shows by its name, or by how it is written."""
+"""Logs are kept as far as they were written, open or not. A log is recognized by its name, or by
+how it is written."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ BYTES_PER_S = 1024**2
 
 
 class Logs:
-    """Those of one ledger."""
+    """The log files of one ledger."""
 
     def __init__(self, ledger: Ledger, versions: Versions, writers: Writers) -> None:
         self._ledger, self._versions, self._writers = ledger, versions, writers
@@ -56,7 +57,8 @@ class Logs:
         return True
 
     def _begins_anew(self, path: str, file: Held, scripts: Scripts) -> bool:
-        """Whether that is why it is shorter than it was, and not that a table is being rewritten."""
+        """Whether the file shrank because the log was restarted, rather than because a table is
+        being rewritten."""
         if scripts in (Scripts.DONE, Scripts.STOPPED) or path.endswith((".log", "-wal")):
             return True
         if scripts is not Scripts.RUNNING:

@@ -54,7 +54,7 @@ def numbered(directory: str) -> Numbered | None:
     # A bare number may as well be a class of a dataset.
     if found is None or not (found[1] or (name.isdigit() and _STATE_DIRECTORY.search(parent))):
         return numbered(parent)
-    # A rank's own directory in a checkpoint, or DeepSpeed's in one of the Trainer.
+    # A rank's own directory in a checkpoint, or DeepSpeed's inside a Trainer checkpoint.
     if (outer := numbered(parent)) and (not found[1] or found[1] == "global_step"):
         return outer
     return Numbered(parent + slash + found[1], numbers_in(name), directory)
@@ -83,7 +83,7 @@ def holds_state(directory: str) -> bool:
 
 @functools.lru_cache(CACHED_PATHS)
 def is_log(path: str) -> bool:
-    """Whether a file is of use however far it was written."""
+    """Whether a file is useful even if only partly written."""
     return _LOG.search(path) is not None
 
 
@@ -113,7 +113,7 @@ def is_program(path: str) -> bool:
 
 @functools.lru_cache(CACHED_PATHS)
 def shape_of(path: str) -> str:
-    """The same for paths that differ in steps and ranks only."""
+    """A key that is equal for paths that differ only in step and rank numbers."""
     return _DIGITS.sub("#", path)
 
 

@@ -12,7 +12,7 @@ MAX_NAMED = 5
 
 
 class Notices:
-    """Says a trouble that lasts only now and then."""
+    """Rate-limits the messages about a persistent problem."""
 
     def __init__(self) -> None:
         self._quiet_until_s: dict[str, float] = {}

@@ -33,7 +33,7 @@ class _Habit:
 
 
 class Pending:
-    """By group."""
+    """The saves in progress, by group."""
 
     def __init__(self) -> None:
         self.groups: dict[str, _Group] = {}
@@ -73,7 +73,7 @@ class Pending:
         return len(habit.saves) if now_s - habit.began_s >= QUIET_S else 0
 
     def settle(self, group: str, save: Save) -> None:
-        """It is kept."""
+        """Record that the group's save has been kept."""
         self.groups.pop(group, None)
         self._habits.pop(save.checkpoint.series if save.checkpoint else group, None)
 

@@ -21,7 +21,7 @@ from distroml.runtime.folder.versions import Versions
 from distroml.trees import tree_of
 
 MAX_PATHS_BYTES = 4096
-"""Of each list of paths in a commit."""
+"""Size limit of each list of paths in a commit."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Offer:
     part: FolderPart
     """Without its tree and sequence."""
     sequence: int = field(default_factory=time.monotonic_ns, compare=False)
-    """A ledger ends with the machine's uptime, so that clock orders all offers that are made of it."""
+    """A ledger does not survive a reboot, so the monotonic clock orders all its offers."""
 
 
 class Publisher:

@@ -41,7 +41,8 @@ class Restorer:
         self._lacks_code = False
 
     def judge(self) -> None:
-        """Keep what the last scripts had finished. From here on no file on disk is taken for one of theirs."""
+        """Keep what the last scripts had finished. From here on no file on disk is attributed to
+        them."""
         site, ledger = self._site, self._ledger
         if not ledger.scripts:
             return
@@ -68,7 +69,8 @@ class Restorer:
             site.store(ledger)
 
     def go_on_alone(self) -> bool:
-        """Where this node has all ranks and had them before, nobody knows more: go on without waiting for a commit."""
+        """If this node has all ranks and had them before, nobody knows more: go on without waiting
+        for a commit."""
         ledger, join = self._ledger, self._join
         if not (
             ledger.node_count == join.node_count == 1 and ledger.generation == join.generation - 1
@@ -82,7 +84,7 @@ class Restorer:
         return True
 
     def commit(self) -> int:
-        """Let the other nodes have this one's part; a log index from which on they do."""
+        """Commit this node's part, and return a log index at which other nodes will see it."""
         publisher = self._site.publisher
         if self._ledger.since:
             try:
@@ -92,7 +94,8 @@ class Restorer:
         return publisher.committed.index
 
     def take_union(self, index: int) -> int:
-        """Make the directory what the log says at ``index`` or later; the index of the last commit in that."""
+        """Make the directory match the log at ``index`` or later, and return the index of the last
+        commit included."""
         if self._ledger.scripts:
             self._ledger.scripts = 0
             self._site.store(self._ledger)
@@ -164,7 +167,8 @@ class Restorer:
             raise
 
     def _remove_empty(self, directories: list[str], emptied: set[str]) -> None:
-        """Scripts resume from a checkpoint directory because it is there."""
+        """Remove empty directories: scripts resume from a checkpoint directory just because it
+        exists."""
         for directory in reversed(directories):
             if names.numbered(directory) or (directory in emptied and names.holds_state(directory)):
                 with contextlib.suppress(OSError):

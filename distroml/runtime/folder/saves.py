@@ -1,7 +1,8 @@
-"""Whether a script has finished a save, or stands between two of its files. Pure.
+"""Whether a script has finished a save, or is between two of its files. Pure.
 
-No script says so. What tells is the save before it, which had the same files in the same order, and that training has gone on.
-In doubt a save is not over: going back to the one before costs some steps, and resuming from half of one costs the run.
+Scripts do not announce this. The evidence is the previous save, with the same files in the same
+order, and training having continued. In doubt a save is not over: going back to the one before
+costs some steps, and resuming from half of one costs the run.
 """
 
 from __future__ import annotations
@@ -24,16 +25,18 @@ from distroml.runtime.folder.names import (
 from distroml.trees import Entry
 
 QUIET_S = 2.0
-"""A save against which nothing speaks is over after so long, where no steps are counted."""
+"""If steps are not counted, a save that looks complete is over after this much quiet."""
 PATIENCE_S = 60.0
-"""After so long it is over although no step has followed."""
+"""After this long it is over even if no step has followed."""
 DOUBT_S = 1800.0
-"""And although it is unlike the one before. Longer than a script that hangs in the middle of it is left alone."""
+"""After this long it is over even if it is unlike the previous one. Longer than the timeout for a
+script that hangs mid-save."""
 HABIT = 3
-"""What a script has done so often in a row is how it saves now."""
+"""A pattern seen this many times in a row counts as the script's new way of saving."""
 TOGETHER_S = 2.0
 SLOW_BYTES_PER_S = 50e6
-"""Files belong to one save where no more lies between them than ``TOGETHER_S`` and the time to write the second."""
+"""Files belong to one save if the gap between them is at most ``TOGETHER_S`` plus the time to write
+the second at this rate."""
 SHRUNK = 0.9
 STEADY_BYTES = 1024
 """Files from this size on are expected to stay about as large from save to save."""
@@ -61,7 +64,7 @@ class Save(NamedTuple):
 
     files: Stamps
     complete: Mapping[str, bool | None]
-    """What the format of each says; None: nothing."""
+    """Whether each file is complete according to its format; None if unknown."""
     before: Collection[Entry] = ()
     """The save before: the group as it was kept, or for a new checkpoint directory the last one of its series."""
     checkpoint: Numbered | None = None
@@ -100,7 +103,7 @@ def is_over(save: Save, since: Since) -> bool:
 
 
 def is_presumed(save: Save, since: Since) -> bool:
-    """Of a save that is over: whether nothing says that, but that no further file has come."""
+    """Whether a save counts as over only because no further file has appeared."""
     if save.checkpoint:
         return not is_over(save, Since(followed=since.followed))
     return not (save.before or since.stepped) and any(
@@ -159,7 +162,8 @@ def _is_first(save: Save) -> bool:
 
 
 def _left_behind(files: Stamps, former: Mapping[str, Entry], before: Iterable[Entry]) -> str:
-    """A file that came with the one that was written last, the time before, and has not this time."""
+    """A file that accompanied the most recently written one in the previous save, but has not yet
+    in this one."""
     last = max(files, key=lambda path: files[path].modified_ns)
     if (then := former.get(last)) is None:
         return ""
@@ -180,7 +184,8 @@ def _left_behind(files: Stamps, former: Mapping[str, Entry], before: Iterable[En
             behind = after_s >= 0
         if behind:
             return entry.path
-    # What is new and older than a rewritten file was the end of the first save, and this is the middle of the second.
+    # A new file that is older than a rewritten file was the end of the first save, and this is the
+    # middle of the second.
     return next((path for path in files if path not in former), "")
 
 
@@ -191,7 +196,7 @@ def _has_shrunk(before: Entry, now: Stamp) -> bool:
 
 
 def _name(path: str) -> str:
-    """The same for a file in each directory of a series."""
+    """A name that is the same for corresponding files in all directories of a series."""
     checkpoint = checkpoint_of(path)
     return path.removeprefix(checkpoint.path) if checkpoint else path
 

@@ -24,10 +24,11 @@ class Listing(NamedTuple):
 
 
 class Scanner:
-    """Of the patterns in ``keep`` the last one that matches counts; where the first is an exception, it is one from ``*``.
+    """Lists the files that match ``keep``. The last matching pattern wins; a leading negation
+    implies ``*`` before it.
 
     Raises:
-        InvalidSpec: one is no pattern.
+        InvalidSpec: a pattern is invalid.
     """
 
     def __init__(self, root: Path, keep: Sequence[str]) -> None:
@@ -71,7 +72,7 @@ class Scanner:
         return found
 
     def stamp(self, path: str) -> Stamp | None:
-        """None where nothing is there."""
+        """A path's stamp; None if it does not exist."""
         try:
             return stamp_of(os.lstat(f"{self.root}/{path}"))
         except (FileNotFoundError, NotADirectoryError):

@@ -69,7 +69,7 @@ class FolderService:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
-        """Begin with what a worker asks for; it is answered whatever happens."""
+        """Start on a worker's request; it is answered whatever happens."""
 
         async def serve() -> None:
             try:
@@ -83,7 +83,8 @@ class FolderService:
         self._start(serve())
 
     def sweep_when_due(self, runs_dir: Path, busy: Collection[str]) -> None:
-        """Remove the directories of runs that have ended, but for those in ``busy``, which still have workers here."""
+        """Remove the directories of runs that have ended, except those in ``busy``, which still
+        have workers here."""
         under_way = self._sweeping is not None and not self._sweeping.done()
         if time.monotonic() >= self._sweep_at_s and self._current() and not under_way:
             self._sweep_at_s = time.monotonic() + SWEEP_S
@@ -141,7 +142,7 @@ class FolderService:
             try:
                 if (
                     path.name not in self._vacated
-                ):  # by processes that had left their worker's group
+                ):  # kill processes that left their worker's process group
                     await asyncio.to_thread(kill_marked, path)
                     self._vacated.add(path.name)
                 if job is None or not RunDirectory(path).only_copy.exists():

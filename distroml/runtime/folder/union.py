@@ -1,4 +1,5 @@
-"""One directory from the parts that the nodes of a run have committed. Pure, so every node makes the same of them."""
+"""One directory from the parts that the nodes of a run have committed. Pure, so every node gets the
+same result."""
 
 from __future__ import annotations
 
@@ -29,7 +30,8 @@ def parents_of(path: str) -> Iterator[str]:
 def union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Tree:
     """The base with what each node has changed in it; ``trees`` has those of ``folder.trees``.
 
-    Of a file that several nodes wrote the newest counts, of a log that of the lowest rank. Writing counts more than deleting.
+    If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
+    wins over a deletion.
     """
     base = _base(folder, trees)
     untouched, written = set(base), Entries()
@@ -83,9 +85,11 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
 
 
 def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:
-    """The entries without some checkpoint directories, and the contents of blobs that are new in them.
+    """Remove some checkpoint directories. Returns the remaining entries and the contents of any
+    newly created blobs.
 
-    A link or file beside them that names one, such as DeepSpeed's ``latest``, names the newest that is left.
+    A link or file beside them that names one, such as DeepSpeed's ``latest``, is rewritten to name
+    the newest that is left.
     """
     gone = set(dropped)
     left = {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}

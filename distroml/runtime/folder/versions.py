@@ -1,7 +1,7 @@
 """Copies of the last whole version of each file, to go back to.
 
-Most are replaced before they are ever committed. So they are the run's own and not synced, and become blobs of the node, by a
-hard link, only when they are to be.
+Most are replaced before they are ever committed. So they are the run's own and not synced, and
+become blobs of the node, by a hard link, only when they are about to be committed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from distroml.runtime.folder.holding import Held
 from distroml.trees import Entry
 
 RESERVE_BYTES = 64 * 1024**2
-"""A copy leaves so much of the disk free, and as much again as it takes: the script's next save comes first."""
+"""A copy must leave this much disk space free, plus its own size: the script's next save comes
+first."""
 
 
 class Versions:
@@ -65,7 +66,8 @@ class Versions:
         return self._own if entry.blob and self._own.has(entry.blob) else self.blobs
 
     def hand_over(self, sizes: Mapping[str, int], *, verify: bool) -> set[str]:
-        """Make these durable blobs of the node; the names of those that are not here."""
+        """Turn these into durable blobs of the node, and return the names of those that are
+        missing."""
         lacking = set()
         for name in self.blobs.claim(sizes):
             path = self._own.path(name)
@@ -73,7 +75,7 @@ class Versions:
                 lacking.add(name)
             elif verify or not self._link(
                 path
-            ):  # a second fsync would not tell of the first one's failure
+            ):  # a second fsync would not report the first one's failure
                 self.blobs.put_file(path)
         return lacking
 

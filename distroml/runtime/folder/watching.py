@@ -26,7 +26,7 @@ from distroml.trees import path_problem
 COUNT_S = 0.05
 BUSY_LOOK_S, IDLE_LOOK_S = 0.05, 0.5
 REST_PARTS, MAX_REST_S = 15, 10.0
-"""After a look it rests so many times as long as that kept the processor busy."""
+"""The pause after a scan, as a multiple of the CPU time that it took, and the longest pause."""
 COMMIT_EVERY_S = 0.25
 RETRY_S = 1.0
 

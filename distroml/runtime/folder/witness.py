@@ -26,7 +26,7 @@ MAX_WATCHES = 4096
 READ_BYTES = 64 * 1024
 WAIT_MS = 200
 REST_PARTS = 20
-"""It rests so many times as long as it has worked, since the processor belongs to the scripts."""
+"""The pause, as a multiple of the time worked; the CPU belongs to the scripts."""
 
 _CLOSE_WRITE, _MOVED_TO, _CREATE, _DELETE = 0x8, 0x80, 0x100, 0x200
 _IGNORED, _IS_DIRECTORY = 0x8000, 0x4000_0000
@@ -74,7 +74,7 @@ class Witness:
 
     def _read(self) -> None:
         closed: Stamps = {}
-        for path, mask in dict(self._events()).items():  # of each path the last
+        for path, mask in dict(self._events()).items():  # the last event per path
             with contextlib.suppress(OSError):
                 if mask & _IS_DIRECTORY:
                     self._on_directory(path, mask)

@@ -31,7 +31,7 @@ class Folder:
     """The workers of a node share the directory; the first of them prepares it, and the last one finishes it.
 
     Raises:
-        InvalidSpec: ``keep`` has something that is no pattern.
+        InvalidSpec: ``keep`` has an invalid pattern.
     """
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
@@ -47,7 +47,7 @@ class Folder:
     def prepare(self, join: Join, check: Check) -> None:
         """Return when the directories of all ranks have the code, and the same whole version of all that scripts wrote.
 
-        For every rank of the generation, once no script of an earlier one writes on its node.
+        Called by every rank of the generation, once no script of an earlier one writes on its node.
 
         Raises:
             NotMet: the generation is over.
@@ -92,7 +92,7 @@ class Folder:
     def finish(self, check: Check, *, whole: bool = True, stopped: bool = False) -> None:
         """The script has ended for good. For the last one of the node this returns when its files are committed.
 
-        Where they cannot be, the job's log says so and the directory stays.
+        If they cannot be, the job's log says so and the directory stays.
 
         Args:
             whole: it ended by itself, not by a signal.
@@ -114,7 +114,7 @@ class Folder:
                 if not ledger.unkept:
                     site.mark_only_copy(False)
                     return
-                if not ledger.has_room(ledger.unkept):  # unlike a full disk, that does not pass
+                if not ledger.has_room(ledger.unkept):  # unlike a full disk, this is permanent
                     break
             except (DistroMLError, OSError) as error:
                 site.say_uncommitted(error)
@@ -170,7 +170,8 @@ class Folder:
         return ledger
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:
-        """All nodes commit, and then all take what was committed; again where a late commit came between two of them."""
+        """All nodes commit, and then all take what was committed; repeated if a late commit came
+        between two of them."""
         (index,) = self._meet(check, committed=restorer.commit() if restorer else 0)
         for attempt in itertools.count():
             taken = restorer.take_union(index) if restorer else None

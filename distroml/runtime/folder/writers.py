@@ -27,7 +27,7 @@ _WRAPPERS: Final = frozenset({b"sh", b"bash", b"dash", b"zsh", b"uv", b"make", b
 
 
 class Status(IntEnum):
-    """Of a script."""
+    """The status of one script."""
 
     RUNNING = 0
     INTERRUPTED = 1
@@ -43,10 +43,10 @@ class Scripts(Enum):
 
     RUNNING = auto()
     KILLED = auto()
-    """And are to start again, soon."""
+    """They were killed and will restart soon."""
     FAILED = auto()
     STOPPED = auto()
-    """On request, and some had the time to save."""
+    """They stopped on request, and some had time to save."""
     DONE = auto()
 
 
@@ -61,7 +61,7 @@ class Record(NamedTuple):
 
 
 class OwnWriter:
-    """This worker's script; for any thread."""
+    """This worker's script; thread-safe."""
 
     def __init__(
         self, directory: Path, join: Join, pid: int, stepped_s: Callable[[], float | None]
@@ -86,7 +86,7 @@ class OwnWriter:
             self._update(stepped_ns=booted_ns + int(at_s * 1e9) - FILE_CLOCK_LAG_NS)
 
     def _update(self, **changes: int) -> None:
-        # Without a record no file is taken for closed, which is safe.
+        # Without a record no file is considered closed, which is safe.
         with self._lock, contextlib.suppress(OSError):
             self._record = self._record._replace(**changes)
             with os.fdopen(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:

@@ -44,19 +44,20 @@ from distroml.runtime.worker.program_end import END_LIMIT_S, ProgramEnd
 MAX_REASON_BYTES = 400
 FAILED_EXIT = 1
 FAILURE_LIMIT_S = 0.25
-"""How long the news of a failure may wait for the end of the program. The coordinator takes other ranks' broken collectives
-for the cause where the true one does not show up in half a second."""
+"""How long a failure report may wait for the program to end. The coordinator blames other ranks'
+broken collectives if the real cause does not show up within half a second."""
 MOVE_LIMIT_S = 2.0
 """The same for a run that goes on elsewhere: its node is about to stop, and waits for that news."""
 
 
 def main(plan: WorkerPlan, heir: socket.socket) -> int:
-    """Live the worker's life; the exit code of the process.
+    """Run the worker and return the process's exit code.
 
-    The agent hears of the end when the program has ended: who sees that a job is completed finds its files complete.
+    The agent is notified only after the program has ended, so the files of a completed job are
+    complete.
 
     Args:
-        heir: where the last message is left, for the case that the program's end is that of the process.
+        heir: where the last message is left, in case the process dies while the program ends.
     """
     configure_torch(plan.threads)
     worker = Worker(plan)
@@ -85,7 +86,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
 
 
 def configure_torch(threads: int) -> None:
-    """The same bits for the same inputs, on ``threads`` cores."""
+    """Configure torch for bitwise reproducible results on ``threads`` cores."""
     torch.set_num_threads(threads)
     torch.use_deterministic_algorithms(True, warn_only=True)
     # else each torch.empty is filled, which costs a write of all memory it hands out
@@ -117,12 +118,12 @@ class Worker:
         return self.join.steps_done if self.join else 0
 
     def tell(self, last: Finished | Failed) -> None:
-        """Tell the agent how it ended; that it hears it twice does no harm."""
+        """Tell the agent how it ended; a duplicate does no harm."""
         self.link.send(last)
         self.link.flush()
 
     def live(self) -> Finished:
-        """Until the run is over for this process: what it came to.
+        """Work until the run is over for this process, and return the outcome.
 
         Raises:
             Exception: anything but a broken collective.
@@ -138,7 +139,7 @@ class Worker:
                 return finished
 
     def _become_program(self) -> None:
-        """Have the job's secrets and code, before anything of the user's is imported."""
+        """Set up the job's secrets and code, before anything of the user's is imported."""
         spec, code_dir = self.plan.spec, None
         os.environ.update(secrets_of(self.plan))
         if spec.code is not None:
@@ -149,7 +150,7 @@ class Worker:
         program.run_as(spec.entrypoint)
 
     def _one_generation(self, prepared: Prepared) -> Finished | None:
-        """Be part of the next generation; what the run came to, where it is at its end."""
+        """Take part in the next generation. Returns the run's outcome if the run ends with it."""
         self.join, group = self.orders.wait_for_join()
         bereft = False
         membership = Membership(
@@ -171,7 +172,8 @@ class Worker:
             self._echo = group.broken is not None
             raise
         finally:
-            if os.getpid() == self.pid:  # a fork's copy of the sockets is this process's line too
+            # A forked child shares these sockets and must leave them alone.
+            if os.getpid() == self.pid:
                 membership.close()
         at = group.broken_at or host_time()
         say(f"parked at step {self.step} after generation {group.generation}: {reason}")

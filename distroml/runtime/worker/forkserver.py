@@ -4,9 +4,9 @@ Importing torch takes seconds, a fork some tens of milliseconds. The agent start
 of a Unix socket pair as descriptor N, and sends ``Spawn``; it gets ``Ready``, ``Spawned``, ``SpawnFailed`` and
 ``Exited`` back (``runtime.control.messages``). The forkserver stays single-threaded, since only then is a fork safe.
 
-An agent that asks for it (``Close``), and one that died and has no successor within ``AGENT_GRACE_S``, is the end: the
-forkserver kills each worker with its process group and exits. A successor connects to PATH and goes on with the workers
-that there are. A worker is killed by the kernel when the forkserver dies.
+If the agent sends ``Close``, or dies and has no successor within ``AGENT_GRACE_S``, the forkserver
+kills each worker with its process group and exits. A successor connects to PATH and adopts the
+existing workers. A worker is killed by the kernel when the forkserver dies.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Forkserver:
 
     Args:
         agent: connected stream socket to the agent.
-        listener: where the next agent connects; without it the end of the first one is the end of all.
+        listener: where the next agent connects; without it everything ends with the first agent.
     """
 
     def __init__(self, agent: socket.socket, listener: socket.socket | None = None) -> None:
@@ -113,7 +113,8 @@ class Forkserver:
     # --- the agent ---------------------------------------------------------------------------------------------
 
     def _serve(self, agent: socket.socket) -> None:
-        """Go on with this agent: tell it what there is, in the order in which it came to be."""
+        """Serve this agent from now on, first telling it about the workers in chronological
+        order."""
         ended = list(self._unsent)
         self._agent, self._orphaned_s = agent, None
         self._frames = FrameReader(Spawn | Close)
@@ -125,13 +126,14 @@ class Forkserver:
         self._send(Ready(pid=self._pid, level=levels.NEWEST))
 
     def _accept(self) -> None:
-        assert self._listener is not None  # only then it is selected
+        assert self._listener is not None  # it is selected only if it exists
         try:
             agent, _ = self._listener.accept()
         except OSError:
             return
         if self._agent is not None:
-            # Agents hold the lock of their data directory, so this one comes after the other's death, still unread.
+            # Agents lock their data directory, so the previous one is dead even though we have not
+            # read its EOF yet.
             self._drop_agent()
         self._serve(agent)
 
@@ -158,7 +160,7 @@ class Forkserver:
         return left_s
 
     def _receive(self) -> None:
-        assert self._agent is not None  # only then it is selected
+        assert self._agent is not None  # it is selected only if it exists
         try:
             data = self._agent.recv(READ_BYTES)
         except BlockingIOError:
@@ -268,7 +270,8 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
         for number in (signal.SIGCHLD, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        # An abort shuts sockets down that a thread of Gloo may be about to write to; that must not be the end.
+        # An abort shuts sockets down that a thread of Gloo may be about to write to; that must not
+        # kill the process.
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         _redirect(log, heir.fileno())
         os.environ.update(spawn.env)
@@ -303,7 +306,8 @@ def _die_with(parent: int) -> None:
 
 
 def _redirect(log: int, heir: int) -> None:
-    """stdin from nowhere, stdout and stderr to the log; all else that was inherited is closed, but for these two."""
+    """stdin from /dev/null, stdout and stderr to the log; all else that was inherited is closed,
+    except these two."""
     nothing = os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)
     os.dup2(log, 1)
@@ -373,7 +377,7 @@ def main() -> NoReturn:
     gc.collect()
     gc.freeze()  # keeps the collector from touching, and so copying, the pages shared with workers
     if _is_gone(agent):
-        sys.exit(0)  # a successor has its own by now, and the socket
+        sys.exit(0)  # a new agent has its own forkserver by now, which owns the socket
     Forkserver(agent, _listen(given.listen) if given.listen else None).run()
 
 

@@ -32,14 +32,14 @@ from distroml.runtime.worker.settlement import Settlement
 from distroml.runtime.worker.sources import open_source
 
 UNKNOWN_STEPS = 0
-"""Said to the other ranks where the steps are counted only as the data end."""
+"""Sent to the other ranks if the number of steps is known only when the data ends."""
 
 
 class Membership:
     """One rank of one generation.
 
     Args:
-        flags: what this rank wishes for the next step boundary.
+        flags: what this rank requests for the next step boundary.
         save_request: the newest request for a checkpoint that it has heard of.
     """
 
@@ -71,7 +71,7 @@ class Membership:
     def close(self) -> None:
         """Leave, in whatever state the group is."""
         try:
-            self._group.close()  # first: what is under way ends by that
+            self._group.close()  # first, because that aborts operations in flight
         finally:
             self._dist.close()
 
@@ -118,7 +118,7 @@ class Membership:
         return self._finish(training, stopped=bool(flags))
 
     def _device_group(self) -> DeviceGroup | None:
-        """The line between the GPUs of all ranks, where they have any and are several."""
+        """The process group for the ranks' GPUs, if there are several ranks and they have GPUs."""
         device = self._prepared.adapter.device
         if device == CPU or self._group.world_size == 1:
             return None
@@ -139,7 +139,7 @@ class Membership:
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
         self._mark(restored_at=host_time(), resume_step=run.state.step, source=told)
         if settlement.is_source and run.records:
-            # Those that rank 0 reported last may have died with it; who has them already ignores them.
+            # Rank 0's last records may have been lost with it; duplicates are ignored.
             self._link.progress(self._position(WorkerPhase.RESTORING), list(run.records))
         return run
 
@@ -164,7 +164,7 @@ class Membership:
         )
 
     def _checkpointer(self) -> Checkpointer:
-        """Of this process, for this rank of this generation."""
+        """This process's checkpointer, set up for this rank of this generation."""
         prepared = self._prepared
         if prepared.checkpointer is None:
             store = prepared.stores.of(self._spec.checkpointing.store)

@@ -88,7 +88,7 @@ class Orders:
 
     @property
     def flags(self) -> int:
-        """What this rank wishes for the next step boundary."""
+        """What this rank requests for the next step boundary."""
         present = self._present
         vacated = present is not None and present.generation == self._vacated
         stop, move = STOP if self._stop else 0, MOVE if self._leave else 0
@@ -134,6 +134,6 @@ class Orders:
 
 
 def _generation_of(key: str) -> int:
-    """Of a key such as ``g12/v2/0/3``."""
+    """The generation of a key such as ``g12/v2/0/3``."""
     number = key.partition("/")[0].removeprefix("g")
     return int(number) if number.isdigit() else 0

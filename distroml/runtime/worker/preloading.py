@@ -8,7 +8,7 @@ from distroml.lacking import advice
 from distroml.runtime.control.error_text import clip, summary_of
 
 MAX_REASON_BYTES = 300
-"""It is told with every report of the node."""
+"""Kept short, because it is in every report of the node."""
 
 
 def preload() -> None:
@@ -30,7 +30,7 @@ def preload() -> None:
 
 
 def disown_finalizers() -> None:
-    """Leave what finalizers have been set up for by now to this process.
+    """Keep workers from running the finalizers that have been registered so far.
 
     A worker runs exit handlers: it must not undo what others share, and torch's take half a second to forget its operators.
     """
@@ -39,5 +39,5 @@ def disown_finalizers() -> None:
 
 
 def why_unfit(error: BaseException) -> str:
-    """What people are told of an error of ``preload``, on one line."""
+    """A one-line explanation of an error from ``preload``."""
     return advice(error) or clip(" ".join(summary_of(error).split()), MAX_REASON_BYTES)

@@ -1,4 +1,4 @@
-"""All of a worker that does not depend on who else there is: the user's code, its data, its model."""
+"""The parts of a worker that do not depend on other ranks: the user's code, its data, its model."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DATA = "data"
 
 @dataclass
 class Prepared:
-    """All of a worker that does not depend on who else there is."""
+    """The parts of a worker that do not depend on other ranks."""
 
     plan: WorkerPlan
     adapter: FrameworkAdapter
@@ -45,7 +45,8 @@ class Prepared:
     stream: Any = None
     """What ``build_dataset`` returned where it can only be iterated, else None."""
     least_samples: int = 1
-    """What the model needs at a time; decided once, so that all ranks cut batches alike."""
+    """The fewest samples that the model needs at a time; decided once, so that all ranks cut
+    batches alike."""
     run: Run | None = None
     """The state of the run, once this process has one."""
     checkpointer: Checkpointer | None = None

@@ -1,8 +1,8 @@
 """Makes a process that was forked with everything loaded look like one that runs the user's own program.
 
-``sys`` and ``__main__`` tell what they would after ``python -m MODULE``, without options, in the job's code or else the
-node's working directory; only that the entry module is imported, so what it guards by
-``if __name__ == "__main__"`` does not run.
+``sys`` and ``__main__`` look as they would after ``python -m MODULE``, without options, in the
+job's code or else the node's working directory; except that the entry module is imported, so what
+it guards by ``if __name__ == "__main__"`` does not run.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _find(name: str, path: Any) -> ModuleSpec | None:
 
 
 def _main_module(name: str, path: str, spec: ModuleSpec | None) -> ModuleType:
-    """``__main__``: what is asked of it comes from the entry module, once that is imported."""
+    """A ``__main__`` that forwards attribute lookups to the entry module, once that is imported."""
 
     def forward(attribute: str) -> Any:
         entry = sys.modules.get(name)

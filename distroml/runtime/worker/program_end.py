@@ -26,11 +26,12 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.error_text import printed
 
 END_LIMIT_S = 20.0
-"""Time for a last upload; a thread that never ends keeps a plain program for good, and must not keep a job."""
+"""Time for a last upload. A thread that never ends would keep a plain program alive, but must not
+block a job."""
 STUCK_LIMIT_S = 5.0
-"""How much longer a process may take that runs no Python at all, which only a signal or C can end."""
+"""Extra time for a process that is stuck outside Python, which only a signal or C code can end."""
 MAX_AWAITED = 4
-"""Threads and places that are named where the limit is over."""
+"""Most threads and code locations that are named when the limit expires."""
 _KEPT = (ModuleType, type, FunctionType, BuiltinFunctionType)
 """Names that a module's finalizers may need."""
 
@@ -52,12 +53,13 @@ class ProgramEnd:
         patience_s: float,
         exit_code: int,
     ) -> None:
-        """Return when the program has ended; after the limit the process does.
+        """Return when the program has ended; if the limit expires, end the process.
 
         Args:
             modules: the user's own; what they hold is finalized.
-            overdue: called in a thread where the program has not ended within ``patience_s``; it goes on ending.
-            exit_code: of the process, where the limit ends it.
+            overdue: called in a thread if the program has not ended within ``patience_s``; it goes
+                on ending.
+            exit_code: of the process, if the limit ends it.
         """
         faulthandler.dump_traceback_later(self._limit_s + STUCK_LIMIT_S, exit=True, file=2)
         watch = partial(self._watch, overdue, patience_s, exit_code)
@@ -72,13 +74,13 @@ class ProgramEnd:
             self._step = step
             try:
                 work()
-            except BaseException as error:  # as Python: it is told, and the end goes on
+            except BaseException as error:  # like Python: print it and continue the shutdown
                 say(f"ignored while the program ended ({step}): {printed(error)}")
         self._done.set()
         faulthandler.cancel_dump_traceback_later()
 
     def _call_hook(self) -> None:
-        """Tell what the user's code has set to see errors that nobody catches, then forget what the error held."""
+        """Call the user's hook for uncaught exceptions, then release what the error holds."""
         error, self.error = self.error, None
         if error is None:
             return
@@ -141,7 +143,8 @@ def _open_files() -> Iterator[_IOBase]:
 
 
 def _depth(file: _IOBase) -> int:
-    """Text lies over compression, and that over a buffer; who is above has to be closed first."""
+    """How many layers a file wraps (text over compression over a buffer); outer ones must be closed
+    first."""
     if isinstance(file, io.TextIOBase):
         return 0
     return 2 if type(file).__module__ == "_io" else 1

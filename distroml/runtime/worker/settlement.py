@@ -1,7 +1,7 @@
 """Gives ranks that met with different states, or none, the same one to go on from.
 
-It comes from the rank that is furthest; where none has it, from a checkpoint; where there is none, from rank 0's first
-weights.
+It comes from the rank that is furthest ahead; failing that, from a checkpoint; failing that, from
+rank 0's initial weights.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Settlement:
     """One rank's part in agreeing on the state from which all ranks continue.
 
     Args:
-        flags: what this rank wishes for the step boundary at which the generation begins.
+        flags: what this rank requests for the step boundary at which the generation begins.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Settlement:
         self.busy = self.any_busy = False
         """Whether this rank, and whether any, was still writing a shard when they met."""
         self.wishes = 0
-        """Of all ranks, when they met."""
+        """The flags requested by all ranks when they met."""
         self.is_source = False
         """Whether the state that all go on from was this rank's."""
 
@@ -109,7 +109,8 @@ class Settlement:
         if holder is not None:
             furthest = standings[holder].position
             behind = [rank for rank, one in enumerate(standings) if one.position != furthest]
-            # Who has no state gets all records: those who told of them may have died before they were heard.
+            # A rank without state gets all records: the ranks that reported them may have died
+            # before they were delivered.
             least_done = min(one.position // 2 for one in standings)
             self._share(Transfer(group, holder, behind), holder, behind, least_done)
             return f"rank {holder}"
@@ -132,13 +133,16 @@ class Settlement:
         return "a file of weights"
 
     def _check_not_bereft(self, standings: list[Standing], holder: int | None) -> None:
-        """Check that the ranks have what they were to go on with: all draw the same conclusion.
+        """Check that the ranks have the state that they were meant to resume from. All reach the
+        same conclusion.
 
-        Who was in the generation before has all that was ever whole there, if maybe not the last step of all.
+        A rank from the previous generation is at least as far as any checkpoint completed there,
+        though it may lack the very last step.
 
         Raises:
-            Bereft: who had it ended when this generation was being formed. The coordinator thinks that the checkpoints of the one
-                before lie behind: one that the ranks would go back behind may be committed by now, or any moment.
+            Bereft: the holder of the state ended while this generation was being formed. The
+                coordinator assumes that the ranks are past the previous generation's checkpoints,
+                so it may at any moment commit one that is ahead of them.
         """
         step, formerly = self._join.steps_done, -1
         if holder is not None:

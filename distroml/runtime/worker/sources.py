@@ -51,7 +51,7 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
 
 def _build_loader(prepared: Prepared, shard: int, shards: int) -> Iterable[Any]:
     spec = prepared.plan.spec
-    seed_build(spec.seed, DATA)  # the same for all shards: so is a random split
+    seed_build(spec.seed, DATA)  # the same for all shards, so random splits agree
     loader = prepared.adapter.build_dataloader(spec, shard, shards)
     if loader is None:
         raise DistroMLError(

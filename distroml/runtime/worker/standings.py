@@ -32,7 +32,8 @@ class Standing(msgspec.Struct, frozen=True):
     model: bytes
     """SHA-256 of its model's parameter names, shapes and types."""
     flags: int = 0
-    """What it wishes for the boundary at which the generation begins (``dist.STOP``, ``dist.MOVE``), and ``dist.BUSY``."""
+    """What it requests for the boundary at which the generation begins (``dist.STOP``,
+    ``dist.MOVE``), and ``dist.BUSY``."""
     former: int = 0
     """The newest generation that it began with the others; 0: none."""
     code: bytes = b""
@@ -63,7 +64,7 @@ def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
     """Check that all ranks run the code of rank ``source``, whose state the run goes on with.
 
     Raises:
-        InvalidSpec: this ``rank`` does not; names the modules that differ. It would be the same the next time.
+        InvalidSpec: this ``rank`` does not; names the modules that differ. A retry would not help.
         CollectiveBroken: another one does not, so this one keeps its state and waits.
     """
     order = [source, *(one for one in range(len(by_rank)) if one != source)]

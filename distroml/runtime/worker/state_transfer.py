@@ -23,7 +23,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 PIECE_BYTES = 64 * 1024 * 1024
 """Sent at once: bounds the memory that a transfer needs beside the state itself."""
 FIRST_BYTES = 64 * 1024
-"""Of the first message: sizes, and what describes the state as far as there is room for it."""
+"""Size of the first message, which holds the sizes and as much of the header as fits."""
 _SIZES = struct.Struct(">qq")
 _HEADER_BYTES = FIRST_BYTES - _SIZES.size
 
@@ -45,7 +45,7 @@ class Arrived(NamedTuple):
     blob: StateBlob
     step: int
     records: list[MetricRecord]
-    """The holder's, of the steps that the ranks behind have not done."""
+    """The holder's metric records for the steps that the lagging ranks have not done."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,8 @@ def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> Pa
 
 
 class Transfer:
-    """The way of one state from its holder to the ranks behind; all ranks of the group take part.
+    """The transfer of one state from its holder to the ranks behind; all ranks of the group take
+    part.
 
     The first message goes to all: how much is to come, and how the state is described.
 
@@ -133,7 +134,8 @@ class Transfer:
             self._pass_on(torch.empty(0 if self._direct else size, dtype=torch.uint8))
 
     def _first(self) -> tuple[int, int, bytes]:
-        """Of the header and of the state, the size in bytes; the header as far as the first message has it."""
+        """Exchange the first message: the sizes of header and state in bytes, and the start of the
+        header."""
         first = torch.empty(FIRST_BYTES, dtype=torch.uint8)
         self._group.broadcast(first, self._source)
         data = bytes(first.numpy())
@@ -145,7 +147,7 @@ class Transfer:
         return len(self._behind) == 1
 
     def _pass_on(self, values: Tensor) -> None:
-        """The flat ``values`` of the holder to the ranks behind."""
+        """Send the flat ``values`` of the holder to the ranks behind."""
         group = self._group
         if not self._direct:
             group.broadcast(values, self._source)
