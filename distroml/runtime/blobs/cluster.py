@@ -168,7 +168,8 @@ class Blobs:
 
     async def _put_in_store(self, name: str, tree: Tree, job: Job) -> None:
         run, disk = self._stores.of(job), self.disk
-        left = tree.blobs | {name: await disk.run(disk.blobs.size, name) or 0}
+        size_bytes = await disk.run(disk.blobs.size, name)
+        left = tree.blobs | {name: size_bytes or 0}
         async with run.lock:
             run.garbage.reprieve(run.path(self.node, blob) for blob in left)
             # What is committed is in the store. It is looked at anew after each upload, which may have outlasted it.
@@ -189,7 +190,9 @@ class Blobs:
         disk = self.disk
         if whole:
             tree = await disk.tree(name)
-            if tree is None or await disk.run(disk.blobs.missing, tree.blobs):
+            if tree is None:
+                return None
+            if await disk.run(disk.blobs.missing, tree.blobs):
                 return None
         return await disk.run(disk.blobs.size, name)
 
