@@ -51,7 +51,7 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
 
     @property
     def blob_dir(self) -> Path:
-        return self.data_dir / "blobs"
+        return self.store_dir / "blobs"
 
     @property
     def runs_dir(self) -> Path:

@@ -28,6 +28,8 @@ BUSY_SHARE = 0.03
 """Of a core. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
 """Read or written between two looks."""
+LAST_BEGINNING_S = 600.0
+"""So long after its last step or output, work that begins no longer counts as an evaluation."""
 
 
 class Observer:
@@ -47,7 +49,7 @@ class Observer:
         if reads:
             self._readers[Source.TENSORBOARD] = EventReader(folder)
             self._readers[Source.LINES] = LineReader(log, self._log_begins)
-        self._surveyed_s = self.busy_s = time.monotonic()
+        self._surveyed_s = self._advanced_s = self.busy_s = time.monotonic()
         """When it was last seen to use the processor."""
         self._used_s, self._moved_bytes, self._step = 0.0, 0, 0
         self.signs_of_life = 0
@@ -99,8 +101,12 @@ class Observer:
         busy |= abs(self._moved_bytes - moved_before) >= BUSY_BYTES or any(
             map(waits_for_disk, pids)
         )
+        if (progress.step, log_bytes) != (self._step, self._log_bytes):
+            self._advanced_s = now_s
+        # A thread that works now and then must not begin a new evaluation each time, for ever.
+        may = self.evaluating or now_s - self._advanced_s < LAST_BEGINNING_S
         # Where steps are seen, computing without any has the limit of an evaluation: NCCL waits by spinning.
-        self.evaluating = busy and progress.counted and progress.step == self._step
+        self.evaluating = may and busy and progress.counted and progress.step == self._step
         self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)
         self.busy_s = now_s if busy else self.busy_s
         self._surveyed_s, self._used_s = now_s, used_s

@@ -119,7 +119,9 @@ class ScriptProgress:
             self._clock.add(max(0.0, told.monotonic_s - self.last_step_s), 0.0, 0.0, 0.0)
         if not self.counted:
             self.counted, self.stepped_s = True, told.monotonic_s
-            if told.step:
+            if told.step and (
+                told.step > 1 or self.resume_step is None
+            ):  # it may be a fresh optimizer
                 self.resume_step = told.step - 1
             self.step = self.resume_step or 0
         self.step += 1

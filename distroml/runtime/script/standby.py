@@ -119,15 +119,21 @@ class Reserve:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
             if ready:
-                say(
-                    f"distroml: a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
+                _remark(
+                    f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
                     f"{program.waits_before}"
                 )
 
     def _give_up(self, why: str) -> None:
         self.dismiss(why)
         self._starts, self._why_none = MAX_STARTS, why
-        say(f"distroml: this rank would start cold after a failure: {why}")
+        _remark(f"this rank would start cold after a failure: {why}")
+
+
+def _remark(text: str) -> None:
+    """Log a line of its own, also while the script's progress bar has the present one."""
+    last = end_of_file(Path("/proc/self/fd/1"))[-1:]
+    say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")
 
 
 def _is_due(running: Program, stepped_s: float | None) -> bool:

@@ -32,10 +32,11 @@ NOT_FOR_USERS = {
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
     "is_concluded is_halfway least_samples roll_back shards waited_s",
     "FrameworkAdapter": "trained_beside",
+    "JobSpec": "saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close enter "
     "generation leave on_abort open store waiting",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",
-    "WorkerPlan": "control_path join stores",
+    "WorkerPlan": "blob_dir control_path environments_dir join run_dir secrets secrets_dir stores",
 }
 """Public members by class that only the runtime uses, or that only people read."""
 
@@ -49,6 +50,8 @@ def record() -> Entries:
         module = importlib.import_module(name)
         for one in sorted(_exported(module)):
             found |= _entries(f"{name}.{one}", getattr(module, one))
+    run = get_type_hints(distroml.elastic)["return"]
+    found |= {f"run.{one}": what for one, what in sorted(_members(run))}
     return found | _given_to_adapters()
 
 

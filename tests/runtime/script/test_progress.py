@@ -22,10 +22,11 @@ def recorded(progress):
     [
         ([Loaded(5), Stepped(1.0, 41), Stepped(2.0)], 40, 42),
         ([Loaded(5), Stepped(1.0), Stepped(2.0)], 20, 22),
+        ([Loaded(5), Stepped(1.0, 1)], 20, 21),
         ([Stepped(1.0), Logged(31, "loss", 1.0), Stepped(2.0)], None, 32),
         ([Stepped(1.0), Stepped(2.0)], None, 2),
     ],
-    ids=["adam", "sgd from the save that it loads", "as it says", "from scratch"],
+    ids=["adam", "sgd from the save that it loads", "weights only", "as it says", "from scratch"],
 )
 def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
     progress = ScriptProgress({5: 20, 6: 30}, restarted=True)

@@ -100,15 +100,18 @@ class Fence:
         signal.signal(signal.SIGVTALRM, self._on_second_used)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
         self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
-        sys.addaudithook(self._on_event)
+
+        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in _EVENTS and self._gate.holds:
+                self._on_event(event, arguments)
+
+        sys.addaudithook(on_event)  # it stays for good, and a method would cost twice as much
         signal.signal(signal.SIGURG, self._on_release)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
     # --- files, processes, the network -------------------------------------------------------------------------
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or not self._gate.holds:
-            return
         if event in _FORKS or event in _CONTACTS:
             if event in _FORKS or not (callers.is_importing() or callers.is_within("platform")):
                 self._gate.wait(f"calls {event}")
