@@ -29,7 +29,7 @@ MEMORY_LIMIT_BYTES: Final = 256 * 1024 * 1024
 REGRESSIONS: Final = Path(__file__).with_name("regressions")
 TARGETS: Final[dict[str, Target]] = {
     target.name: target
-    for module in (blob_targets, link_targets, log_targets, metric_targets, runtime_targets)
+    for module in (link_targets, log_targets, runtime_targets, blob_targets, metric_targets)
     for target in module.TARGETS
 }
 
