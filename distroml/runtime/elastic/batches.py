@@ -1,7 +1,9 @@
-"""A script's loader as an endless iterator that can be put at any place, and gives the same batches there.
+"""A script's loader as an endless iterator that can seek to any position, and gives the same
+batches there.
 
-A place is an epoch and the number of its batches that all ranks together have taken. The order of an epoch and the randomness of a
-batch are seeded from these, so they do not depend on what a loader had fetched ahead when a rank was lost.
+A position is an epoch and the number of its batches that all ranks together have taken. The order
+of an epoch and the randomness of a batch are seeded from these, so they do not depend on what a
+loader had fetched ahead when a rank was lost.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class Batches:
         self.sharded = distributed if sharded is None else sharded
         self._randomness = Randomness({"loader": loader})
         self.epoch = 0
-        """Of the last batch that the ranks have taken."""
+        """The epoch of the last batch that the ranks have taken."""
         self._taken = 0
         self._open: Iterator[Any] | None = None
 
@@ -95,7 +97,7 @@ class Batches:
             self.epoch, self._taken, self._open = self.epoch + 1, 0, None
 
     def _rest_of_epoch(self, skipped: int, world_size: int) -> Iterator[Any]:
-        """An item for each batch of any rank; this one's first comes behind ``skipped`` others."""
+        """An item for each batch of any rank; this rank's first comes after ``skipped`` others."""
         for part in _parts_of(self._loader):
             if hasattr(part, "set_epoch"):
                 part.set_epoch(self.epoch)
@@ -173,7 +175,7 @@ class _Fetcher(Dataset[Any]):
 
 
 def _parts_of(loader: object) -> list[Any]:
-    """It and what it draws from."""
+    """The object and everything that it draws from."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
     return [loader, *parts, getattr(parts[-1], "sampler", None)]
 

@@ -39,7 +39,7 @@ class BackwardWatch:
                 one.requires_grad_(trained)
 
     def take(self) -> set[int]:
-        """The places of the parameters that got gradients since the last call."""
+        """The indexes of the parameters that got gradients since the last call."""
         touched, self._touched, self._queued = self._touched, set(), False
         return touched
 
@@ -78,7 +78,8 @@ class GradientMean:
         self._placed: set[nn.Parameter] = set()
 
     def average(self, touched: set[int]) -> None:
-        """Average the gradients that any rank has touched. The others stay as they are, also None."""
+        """Average the gradients that any rank has touched. The others stay as they are, even if
+        None."""
         if self._group.world_size == 1:
             return
         used = self._used_anywhere(touched)

@@ -1,4 +1,4 @@
-"""Who has started the script, and so where its groups come from: a worker of a job, torchrun, or nobody."""
+"""The script's launcher, which provides its groups: a job's worker, torchrun, or none."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Standalone:
 
 
 class Worker:
-    """The line to the worker whose script this is (``script.relay``).
+    """The connection to the worker whose script this is (``script.relay``).
 
     Args:
         progress: where the rank is; called in another thread too.

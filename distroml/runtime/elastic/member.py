@@ -40,7 +40,7 @@ from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.timing import StepClock
 
 STOPPED_EXIT = 128 + signal.SIGTERM
-"""As of any script that is asked to end."""
+"""The exit code of any script that ends on SIGTERM."""
 ORDER_TIMEOUT_S = 10.0
 """How long a rank that is about to end waits for its own worker to learn why."""
 COMPARE_EVERY = 100
@@ -52,7 +52,7 @@ class Member:
     """The loop behind ``Run.steps``.
 
     Args:
-        address: of the worker's relay; empty: this is no job.
+        address: of the worker's relay; empty: not running in a job.
         is_pinned: whether the script may have its rank in a variable.
     """
 
@@ -83,7 +83,7 @@ class Member:
         self._launcher = Worker(address, self._progress) if address else Standalone()
 
     def steps(self) -> Iterator[int]:
-        """Each step that is still to do, and once more if it was not committed.
+        """Yield each remaining step, repeating any that was not committed.
 
         Raises:
             SystemExit: the job is stopped or moved, and the state is saved.
@@ -110,7 +110,7 @@ class Member:
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Around collectives that the body of the loop causes: that is not to see a failure which will be repaired."""
+        """Wrap the collectives of the loop's body, so that it never sees a recoverable failure."""
         began_s = time.monotonic()
         try:
             yield
@@ -174,7 +174,7 @@ class Member:
                 yield self.step
             finally:
                 self.in_step = False
-            self._average()  # what is left from no_sync: a lost rank would take it along
+            self._average()  # gradients left by no_sync would be lost with their rank
             stop = self._commit()
             self._save(last=stop or self.step == self._total_steps)
             clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
@@ -197,7 +197,7 @@ class Member:
                 self._gradients.average(touched)
 
     def _commit(self) -> bool:
-        """Make the step count; whether any rank is asked to stop."""
+        """Commit the step, and return whether any rank was asked to stop."""
         state, group, done = self._state, self.group, self.step + 1
         group.check()
         state.check_unchanged()
@@ -216,7 +216,7 @@ class Member:
         if len(buffers := own.pop(_BUFFERS, [])) > 1:
             state.average_buffers(buffers)
         stop = any(own.pop(_STOP))
-        if self._saver is not None:  # else this is no job either, and nobody would read it
+        if self._saver is not None:  # otherwise this is not a job, and nobody would read it
             self._snapshot = Snapshot(done, state.shared(self._snapshot), own, group.world_size)
         self.step = done
         return stop

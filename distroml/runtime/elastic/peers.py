@@ -1,7 +1,7 @@
 """What the ranks of a generation tell each other within steps.
 
-Every exchange begins with the same collective, which says what it is for. So ranks whose loops take different ways get a
-sentence; with messages of different sizes Gloo would end the process.
+Every exchange begins with the same collective, which says what it is for. So ranks whose loops
+diverge get a clear error; with messages of different sizes Gloo would end the process.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.runtime.training.state.tensor_bytes import tensor_view
 FIRST_BYTES = 16 * 1024
 """Sent in the first collective: room for the usual end of a step, which is mostly random generators."""
 LARGE_BYTES = 32 * 1024
-"""Of a larger object the digest is sent, and the rest only if ranks differ."""
+"""For larger objects only the digest is sent, and the content only if ranks differ."""
 _HEADER = struct.Struct(">32sq")
 
 

@@ -29,7 +29,7 @@ class Randomness:
                 _set_state(one, states[name])
 
     def seed(self, *words: int | str) -> None:
-        """Seed each of them from words that name the moment."""
+        """Seed each of them from words that identify the position in the run."""
         seed_all(*words)
         OwnGenerators(**self._found).seed(repr(words).encode())
 

@@ -81,7 +81,8 @@ class Registry:
                 )
 
     def warn_of_loaders(self, variables: Mapping[str, object]) -> None:
-        """Not refused: a loader that is read whole within a step, as for an evaluation, has no place to keep."""
+        """Not refused: a loader that is read whole within a step, as for an evaluation, has no
+        position to keep."""
         loaders = [name for name, one in variables.items() if isinstance(one, DataLoader)]
         if loaders and not any(isinstance(one, Batches) for one in self.others.values()):
             warnings.warn(

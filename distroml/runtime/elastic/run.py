@@ -85,12 +85,12 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """It may change with the loss of a node, so ask within the loop."""
+        """This process's rank. It may change if a node is lost, so read it within the loop."""
         return self._place()[0]
 
     @property
     def world_size(self) -> int:
-        """The number of ranks. It may change where the job has ``min_workers``."""
+        """The number of ranks. It may change if the job has ``min_workers``."""
         return self._place()[1]
 
     @property
@@ -105,12 +105,12 @@ class Run:
 
     @property
     def interrupted(self) -> bool:
-        """Whether a failure has cut the present step short: it will be undone and given again."""
+        """Whether a failure has cut the present step short: it will be undone and repeated."""
         member = self._member
         return member is not None and member.in_step and member.group.broken is not None
 
     def register(self, *others: object, **named: object) -> None:
-        """Keep more through failures; before the loop.
+        """Register more objects to preserve through failures. Call it before the loop.
 
         They may be modules, optimizers, random generators, whatever has ``state_dict`` and ``load_state_dict``, and
         dicts, lists, sets, dataclasses, namespaces, tensors or arrays of plain values.
@@ -216,7 +216,8 @@ class Run:
         return self._place()
 
     def _is_pinned(self) -> bool:
-        """In doubt it is: a restart costs seconds, and two processes that take themselves for one rank spoil the run."""
+        """Whether the script may have cached its rank. In doubt assume so: a restart costs seconds,
+        but two processes with the same rank ruin the run."""
         return self._remembers_place or not self._asks_for_place
 
 

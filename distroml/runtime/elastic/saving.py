@@ -10,7 +10,7 @@ from distroml.runtime.elastic.snapshot import Snapshot, write
 STATE_FILE = "elastic-state.safetensors"
 LEAST_INTERVAL_S = 10.0
 TIME_SHARE = 0.02
-"""Of the run's time, what saving may take unless the script says how often."""
+"""The share of the run's time that saving may take, unless the script sets an interval."""
 
 
 class Saver:

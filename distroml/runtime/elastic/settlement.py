@@ -23,15 +23,15 @@ class Holdings(NamedTuple):
 
     snapshot: Snapshot | None
     generation: int
-    """In which that was last agreed on; 0: there is none."""
+    """The generation in which its snapshot was last agreed on; 0 if it has none."""
     paths: Sequence[Path]
-    """Where there may be a saved one."""
+    """Paths that may hold a saved snapshot."""
 
 
 def settle(
     group: RankGroup, state: State, total_steps: int, held: Holdings
 ) -> tuple[Snapshot, str]:
-    """The snapshot from which all go on, and for people where it came from.
+    """The snapshot that all ranks resume from, and a description of where it came from.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -59,7 +59,8 @@ def settle(
 
 
 def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
-    """Who needs the snapshot of ``source``. The same step of another generation may have other bits: worlds shrink."""
+    """The ranks that need the snapshot of ``source``. The same step of another generation may
+    differ, since worlds shrink."""
     best = standings[source]
     return [
         rank

@@ -53,7 +53,7 @@ class Snapshot:
 
 
 def write(snapshot: Snapshot, path: Path) -> None:
-    """Replace the file, which is whole at any moment.
+    """Replace the file atomically.
 
     Raises:
         DistroMLError: it cannot be written.

@@ -49,7 +49,7 @@ class State:
         at_rest.to_store(at_rest.dump(self._shared))
 
     def fingerprint(self) -> bytes:
-        """Equal on ranks whose parameters are."""
+        """A fingerprint that is equal on ranks with equal parameters."""
         return self._trained.fingerprint().to_bytes(8)
 
     def check_unchanged(self) -> None:
@@ -92,7 +92,7 @@ class State:
         return snapshot.shared.values.get(_LAYOUT) == self.layout.hex()
 
     def restore(self, snapshot: Snapshot, rank: int) -> None:
-        """Become what ``rank`` was."""
+        """Restore the state that ``rank`` had in the snapshot."""
         # Optimizers keep the tensors that they are given.
         tensors = {name: one.clone() for name, one in snapshot.shared.tensors.items()}
         at_rest.load(self._shared, StateBlob(tensors, snapshot.shared.values))

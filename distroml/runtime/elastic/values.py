@@ -1,4 +1,5 @@
-"""Registered objects other than modules and optimizers, as bytes and back. They are restored in place: the script has names for them."""
+"""Registered objects other than modules and optimizers, as bytes and back. They are restored in
+place: the script holds references to them."""
 
 from __future__ import annotations
 
@@ -33,10 +34,10 @@ def has_state_dict(thing: object) -> bool:
 
 
 def encode(thing: Any, name: str) -> bytes:
-    """Its state.
+    """Encode an object's state.
 
     Raises:
-        DistroMLError: something in it is no plain value; names it.
+        DistroMLError: something in it is not a plain value; names it.
     """
     aside = Aside()
     plain = to_plain(_state_of(thing), name, aside)
@@ -80,7 +81,8 @@ def _state_of(thing: Any) -> Any:
 
 
 def _updated(live: Any, saved: Any) -> Any:
-    """``live`` made equal to ``saved`` where it can be, else ``saved``."""
+    """Update ``live`` in place to equal ``saved`` and return it; if that is impossible, return
+    ``saved``."""
     if isinstance(live, SimpleNamespace | Namespace):
         _updated(vars(live), saved)
     elif _is_record(live) and isinstance(saved, dict):

@@ -1,4 +1,4 @@
-"""``FrameworkAdapter``: what a user may replace of a training run.
+"""``FrameworkAdapter``: the parts of a training run that a user may override.
 
 A user's class needs ``build_model`` and ``build_dataset``; everything else has a default. The worker creates
 the adapter, sets ``spec``, and calls, in this order::
@@ -54,7 +54,8 @@ class FrameworkAdapter:
     device: torch.device = CPU
     """Where the worker computes, set like ``spec``. Models are put there and batches come from there."""
     find_unused_parameters = False
-    """Has no effect any more: parameters that a step leaves without gradient are noticed by themselves."""
+    """Has no effect any more: parameters that a step leaves without gradient are detected
+    automatically."""
     evaluation_batch = 64
     """Samples per forward pass of the default ``evaluate``."""
 
@@ -67,8 +68,9 @@ class FrameworkAdapter:
     def build_dataset(self, spec: JobSpec) -> Dataset | Sequence[Any]:
         """The training samples: anything with ``__len__`` and ``__getitem__`` (or ``batch``), or an iterable without a length.
 
-        Order and sharing over the ranks are the runtime's. Each rank reads the whole of an iterable and joins its own samples;
-        where reading is slow, give a stream for each shard in ``build_dataloader``.
+        The runtime orders the samples and shards them over the ranks. Each rank reads the whole of
+        an iterable and collates its own samples; if reading is slow, give a stream for each shard
+        in ``build_dataloader``.
         """
         raise NotImplementedError(
             _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, rank, world)")
@@ -102,9 +104,9 @@ class FrameworkAdapter:
     def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
         """What changes the learning rates, one scheduler or several; None (default): nothing.
 
-        The runtime moves it once after each step, a ``ReduceLROnPlateau`` by the mean loss that was given to
-        ``dist.backward``. If the adapter's code calls ``state.scheduler.step()``, after ``optimizer.step()`` or in ``evaluate``,
-        the runtime leaves it alone.
+        The runtime steps it once after each step, a ``ReduceLROnPlateau`` by the mean loss that was
+        given to ``dist.backward``. If the adapter's code calls ``state.scheduler.step()``, after
+        ``optimizer.step()`` or in ``evaluate``, the runtime leaves it alone.
         """
         return None
 
@@ -114,9 +116,10 @@ class FrameworkAdapter:
     def set_up(self, dist: Dist) -> None:
         """Work of all ranks together, such as fetching a dataset once for all of them; nothing by default.
 
-        Called on each rank at the start of each generation, so after each recovery too, when the others are there and
-        before anything is read of the dataset: ``len`` and ``batch`` come later, ``build_dataset`` has been called.
-        It counts into the time in which a generation must train (``start_timeout_ms``).
+        Called on each rank at the start of each generation, so after each recovery too, when the
+        others are there and before the dataset is read: ``len`` and ``batch`` come later,
+        ``build_dataset`` has been called. It counts toward the time within which a generation must
+        start training (``start_timeout_ms``).
         """
 
     # --- one step ----------------------------------------------------------------------------------------------
@@ -129,10 +132,11 @@ class FrameworkAdapter:
         Call ``dist.backward(loss)`` where a plain loop calls ``loss.backward()``, then let the optimizer step. As there,
         gradients add up until an optimizer has used them or ``zero_grad`` was called, within a step and over several.
 
-        ``batch`` may be a part of what this worker computes (``hyperparameters.accumulate``, or fewer workers than the job
-        asked for): then what follows ``dist.backward`` runs once, for the last part, with the gradients of all. Nothing that
-        follows may wait for other ranks. ``batch`` is never empty: where the shard is, it is a stand-in that
-        ``dist.backward`` weighs zero (``dist.samples`` is then 0).
+        ``batch`` may be a part of what this worker computes (``hyperparameters.accumulate``, or
+        fewer workers than the job asked for): then what follows ``dist.backward`` runs once, for
+        the last part, with the gradients of all. Nothing that follows may wait for other ranks.
+        ``batch`` is never empty: for an empty shard it is a stand-in that ``dist.backward`` gives
+        zero weight (``dist.samples`` is then 0).
 
         Returns:
             The state and further means over the samples. A ``loss`` among them is the one that is shown; ``"stop": True`` ends
@@ -173,7 +177,7 @@ class FrameworkAdapter:
         By default "eval_loss" and what ``measure`` adds; nothing without ``build_holdout``. A value is one number of any
         kind; of more than 64 names the first ones in name order are kept. ``"stop": True`` ends the run.
 
-        It measures: modes, gradients and running statistics are put back afterwards.
+        Modes, gradients and running statistics are restored afterwards.
         """
         return evaluate(self, state, dist)
 
@@ -212,7 +216,7 @@ class FrameworkAdapter:
         return at_rest.dump(state, self._carried)
 
     def deserialize_state(self, blob: StateBlob) -> TrainState:
-        """A new state, as the one that ``serialize_state`` made ``blob`` of.
+        """Build a new state from a ``blob`` that ``serialize_state`` made.
 
         Raises:
             DistroMLError: the blob is of another model or optimizer; names what differs.
@@ -220,7 +224,7 @@ class FrameworkAdapter:
         return at_rest.load(self.new_state(), blob, self._carried)
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
-        """``state`` made equal to the one that ``serialize_state`` made ``blob`` of, in place where it can be.
+        """Restore ``state`` from a ``blob`` that ``serialize_state`` made, in place if possible.
 
         An adapter that overrides ``deserialize_state`` gets that called instead.
 

@@ -16,16 +16,17 @@ _POOLING = (
 
 
 def least_samples(model: nn.Module) -> int:
-    """2 where a layer normalises over a batch and has one value per sample and channel, which alone has no variance.
+    """The smallest usable batch: 2 if a batch norm layer sees one value per sample and channel,
+    since one value has no variance.
 
-    That is ``BatchNorm1d``, and the others where a module pools all places into one before them. Those that are frozen
+    That is ``BatchNorm1d``, and the others if they follow a global pooling. Those that are frozen
     (in eval mode, with running statistics) need 1 like every other layer.
     """
     return 2 if any(_needs_two(module) for module in model.modules()) else 1
 
 
 def _needs_two(module: nn.Module) -> bool:
-    """Whether ``module`` is such a layer, or holds one behind a pooling."""
+    """Whether ``module`` is such a layer, or holds one after a pooling layer."""
     if isinstance(module, nn.BatchNorm1d):
         return _learns(module)
     pooled = False

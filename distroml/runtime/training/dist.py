@@ -1,8 +1,9 @@
 """``Dist``: what a training step sees of the other ranks.
 
-A step is whole or it did not happen. All that a rank must hear from the others (gradients, the mean loss, running
-statistics, flags) is exchanged inside ``backward``, so a step that got as far as the optimizer needs nobody any more,
-and one that did not leaves the parameters as they were; ``roll_back`` puts the rest back.
+A step is atomic. All that a rank must hear from the others (gradients, the mean loss, running
+statistics, flags) is exchanged inside ``backward``, so a step that got as far as the optimizer
+needs nobody any more, and one that did not leaves the parameters as they were; ``roll_back`` puts
+the rest back.
 
 A rank may have several parts of a batch to compute: several logical shards (fewer ranks than the job asked for), or one in
 ``accumulate`` parts. ``train_step`` runs once for each: all but the last end at ``backward``, by ``ShardDone``, and the last
@@ -52,9 +53,10 @@ STOP, MOVE, VACATE = 1, 2, 4
 """Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
 checkpoint in any case, since the run goes on elsewhere."""
 CALLED, SKIPPED = 32, 64
-"""Flags of a step alone: ``train_step`` called ``backward`` for a part of the batch; it came to its end without."""
+"""Per-step flags: ``train_step`` called ``backward`` for a part of the batch; it returned without
+doing so."""
 ANY_REQUEST = 2**53
-"""Where only a later shard of the rank says which one it could answer."""
+"""Placeholder save request of all but a rank's last shard, which carries the real one."""
 
 
 class ShardDone(BaseException):
@@ -66,13 +68,13 @@ class _Step:
     """The step that is under way."""
 
     shards: Sequence[LocalBatch]
-    """Of this rank."""
+    """This rank's shards."""
     flags: int
     ready: Callable[[], int | None]
     start: StepStart
     notes: list[ShardNote]
     place: int = 0
-    """Of the present shard on this rank."""
+    """Index of the current shard on this rank."""
     adding: bool = False
     """Whether an earlier part of the present shard has been computed."""
     last: bool = True
@@ -80,7 +82,7 @@ class _Step:
     is_one: bool = True
     """Whether it is the only one."""
     calls: int = 0
-    """Of ``backward`` in the present part."""
+    """Calls of ``backward`` in the current part."""
     kept: dict[nn.Parameter, Tensor] = field(default_factory=dict)
     """Gradients of earlier backward passes, which this one adds to."""
     has_mixed: bool = False
@@ -128,9 +130,9 @@ class Dist(Exchanges):
         self.busy = False
         """Whether this rank still wrote an earlier shard in the step before."""
         self.least_samples = 1
-        """What the model needs at a time."""
+        """The fewest samples that the model needs at a time."""
         self._update_seed: int | None = None
-        """The job's, where code of the user may draw random numbers after ``backward``."""
+        """The job's seed, if user code may draw random numbers after ``backward``."""
         self._may_shrink = False
         """Whether this job's ranks may become fewer than its logical shards."""
         self._sync: GradientSync | None = None
@@ -205,7 +207,7 @@ class Dist(Exchanges):
         Raises:
             CollectiveBroken: another rank is gone.
             StepWithdrawn: the run was over before this step.
-            DistroMLError: it is called more than once in a step where that cannot be.
+            DistroMLError: it is called more than once in a step where that is not supported.
         """
         if loss.numel() != 1:
             raise DistroMLError(
@@ -242,7 +244,8 @@ class Dist(Exchanges):
             seed_all(self._update_seed, "update", self.step, step.calls)
 
     def clip(self, norm: float) -> Tensor:
-        """Scale all gradients so that their common norm is at most ``norm``; the norm that they had.
+        """Scale all gradients so that their total norm is at most ``norm``. Returns the norm before
+        clipping.
 
         To be called between ``backward`` and the optimizer's step. ``hyperparameters.clip_norm`` clips without
         a call, separately for each optimizer.
@@ -261,9 +264,10 @@ class Dist(Exchanges):
         """A step with these logical shards for this rank.
 
         Args:
-            flags: this rank's wishes; any rank's is granted.
-            ready: the newest request for a checkpoint that this rank could answer after the step, None while it still writes
-                an earlier shard; it takes all ranks. Asked as late as all can still hear of it.
+            flags: this rank's requests; one rank's request is enough.
+            ready: the newest request for a checkpoint that this rank could answer after the step,
+                None while it still writes an earlier shard; all ranks must be ready. Evaluated at
+                the last moment at which it can still be exchanged.
         """
         self.step, self._scale = state.step, state.loss_scale
         self._follow_the_model()
@@ -300,7 +304,7 @@ class Dist(Exchanges):
         self.samples, self.batch_samples = samples, shard.batch_samples
 
     def end_part(self, loss: Tensor | float | None) -> None:
-        """``train_step`` came to its end; ``loss`` counts where it did not call ``backward``.
+        """``train_step`` has returned; ``loss`` is used if it did not call ``backward``.
 
         Raises:
             CollectiveBroken: another rank is gone. DistroMLError: it called ``backward`` for another part of the batch.
@@ -310,7 +314,8 @@ class Dist(Exchanges):
             return
         step.flags |= SKIPPED
         self._take_note(0.0 if loss is None else float(loss), {})
-        # The same exchange as of those that call it: else they would take one message for another.
+        # Do the same exchange as ranks that called backward, or the collectives would be
+        # mismatched.
         kept = self._gradients.set_aside()
         rows = self._exchange(None, step)
         for parameter in self._trained.all:
@@ -338,12 +343,13 @@ class Dist(Exchanges):
 
     @property
     def is_halfway(self) -> bool:
-        """Whether the state is that of no step: ``roll_back`` alone does not put parameters back."""
+        """Whether the state is between two steps, so that ``roll_back`` alone cannot restore the
+        parameters."""
         step = self._step()
         return step.has_mixed or self.has_moved
 
     def end_step(self, state: TrainState) -> StepTotals:
-        """What the step was, after its last part."""
+        """The step's totals, after its last part."""
         step = self._step()
         if step.totals is None:
             raise RuntimeError("the step's last shard has not ended")
@@ -374,7 +380,8 @@ class Dist(Exchanges):
     # --- gradients ---------------------------------------------------------------------------------------------
 
     def _exchange(self, loss: Tensor | None, step: _Step) -> Tensor | None:
-        """Backward, and with the rank's last part the exchange; the notes of all shards then."""
+        """Run backward. After the rank's last part, also exchange, and return the notes of all
+        shards."""
         if loss is not None and self._scale is not None:
             loss = loss.float() * self._scale.scale
         if self._sync is None:
@@ -491,7 +498,8 @@ def _warn_of_additions(state: TrainState) -> None:
 
 
 def _refuse_sync_batch_norm(model: nn.Module) -> None:
-    """Without torch's default process group it computes as a plain BatchNorm, and says nothing."""
+    """Reject SyncBatchNorm: without torch's default process group it silently acts as a plain
+    BatchNorm."""
     if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         raise DistroMLError(
             "The model has a SyncBatchNorm, which normalises over all workers' samples; here each worker normalises its own. Use "

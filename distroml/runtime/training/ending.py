@@ -1,8 +1,9 @@
 """A run that ends before its last step because its own code says so.
 
-``evaluate`` says it on all ranks at once. ``train_step`` may say it on one rank alone, when the others are already at the next
-step. So the word travels with that step's note, which all have before the parameters move: they give the step up, and the run
-ends where it was said. A rank that is lost before it could pass the word on takes it along.
+``evaluate`` requests this on all ranks at once. ``train_step`` may request it on one rank only,
+when the others are already in the next step. So the request travels in that step's note, which all
+ranks have before the parameters change: they abandon the step, and the run ends where it was
+requested. If the rank is lost before it passes the request on, the request is lost too.
 """
 
 from __future__ import annotations

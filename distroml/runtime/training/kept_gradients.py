@@ -94,7 +94,8 @@ class KeptGradients:
         scale.note(finite=finite)
 
     def check_optimizers(self) -> None:
-        """Check that each that had no gradient in this step could have had some; a copy is given its own by the user.
+        """Check that each optimizer without gradients in this step could have had some. Users
+        supply the gradients of parameter copies themselves.
 
         Raises:
             DistroMLError: one is of another model.

@@ -48,9 +48,9 @@ class Training:
     total_steps: int | None
     """None: the data has no length, and ``hyperparameters.epochs`` passes over it decide."""
     flags: Callable[[], int]
-    """What this rank wishes for the next boundary (``dist.STOP``, ``dist.MOVE``)."""
+    """What this rank requests for the next boundary (``dist.STOP``, ``dist.MOVE``)."""
     wishes: int = 0
-    """What the ranks together wished for the boundary from which they go on."""
+    """What the ranks together requested for the boundary at which they resume."""
     busy: bool = False
     """Whether this rank was still writing a shard when the ranks met."""
     any_busy: bool = False
@@ -62,8 +62,9 @@ class Training:
     on_first_step: Callable[[], None] = lambda: None
     clock: StepClock = field(default_factory=StepClock)
     _withdrew: str = ""
-    """Why the run was over before the last step that was tried. Another rank may have left that step without knowing, so this
-    is no part of the run; the wish is, and ranks that meet again find out again."""
+    """Why the run was over before the last step that was tried. Another rank may have left that
+    step without knowing, so this is not part of the run's state; the request is, and ranks work it
+    out again when they next meet."""
     _places: scheduling.Places = ()
     """Where the learning-rate scheduler stood when the present step began."""
     _own_loss: bool | None = None
@@ -81,7 +82,7 @@ class Training:
         return "" if self._at_last_step else self._withdrew or self.run.course.ended
 
     def train(self) -> int:
-        """Go on to the end of the run; 0 there, else the flags that ended it earlier."""
+        """Train until the run ends and return 0, or return the flags that stopped it earlier."""
         if scheduling.calls_step(self.adapter, self.state.scheduler):
             self.run.course.schedules_itself = True
         self._catch_up()
@@ -95,7 +96,8 @@ class Training:
         return 0 if self._is_over else flags
 
     def save_last(self) -> int | None:
-        """Save the final checkpoint; its step, None where checkpoints are off or it was abandoned."""
+        """Save the final checkpoint and return its step; None if checkpoints are off or it was
+        abandoned."""
         if self.checkpointer is None:
             return None
         return self.checkpointer.save_last(
@@ -120,7 +122,7 @@ class Training:
     # --- one step ----------------------------------------------------------------------------------------------
 
     def _step(self) -> int:
-        """One global batch; the flags of all ranks."""
+        """Train on one global batch, and return the combined flags of all ranks."""
         began_s = time.perf_counter()
         dist, run = self.dist, self.run
         parts = self.source.at(self.state.step, dist)
@@ -172,7 +174,8 @@ class Training:
     def _tell_of_step(
         self, totals: StepTotals, returned: Any, samples: int, speed: dict[str, float]
     ) -> None:
-        """Its metrics, with the means of what all ranks ``returned``, if that can still be known."""
+        """Report the step's metrics, with the means of what all ranks ``returned``, if that can
+        still be known."""
         state, knobs = self.state, self.adapter.spec.hyperparameters
         whole = self.dist.shards.most == knobs.accumulate == 1
         metrics = StepMetrics(totals, state.step, returned, whole=whole)
@@ -193,11 +196,11 @@ class Training:
     # --- the learning rate -------------------------------------------------------------------------------------
 
     def _scheduler_moved(self) -> bool:
-        """Whether the user's code moved it since the step began."""
+        """Whether the user's code has stepped the scheduler since the step began."""
         return scheduling.places(self.state.scheduler) != self._places
 
     def _move_scheduler(self, loss: float) -> None:
-        """Once per step, unless the user's code does it."""
+        """Step the scheduler, unless the user's code does."""
         state, course = self.state, self.run.course
         if self._scheduler_moved():
             self._leave_scheduler(state.step - 1)
@@ -206,7 +209,7 @@ class Training:
             lr_schedule.advance(state.scheduler, loss)
 
     def _leave_scheduler(self, steps_moved: int) -> None:
-        """The user's code was seen to move it: from now on it alone does."""
+        """The user's code has stepped the scheduler, so the runtime stops doing so."""
         if not self.run.course.schedules_itself:
             scheduling.check_first_call(steps_moved)
         self.run.course.schedules_itself = True
@@ -235,7 +238,7 @@ class Training:
             course.ended = _said_in("train_step", step - 1)
 
     def _withdraw(self) -> None:
-        """The run was over before the present step, of which no parameter has moved."""
+        """Abandon the current step, which has changed no parameter: the run was over before it."""
         self.dist.roll_back(self.state)
         self.answered = max(self.answered, self.dist.end_step(self.state).save_request)
         self.run.course.asked_to_end = True
@@ -245,10 +248,12 @@ class Training:
     # --- between steps -----------------------------------------------------------------------------------------
 
     def _catch_up(self) -> None:
-        """What belongs to the step that the generation starts from, and may have been cut short before."""
+        """Redo the follow-up work of the step that the generation starts from, which may have been
+        interrupted."""
         if self.state.step > 0 and self._evaluation_is_due():
             self._evaluate()
-        # Who is about to end saves then; who moves on does so in the next generation.
+        # Ranks that are about to end save at the end; those that move on save in the next
+        # generation.
         if not self.wishes and self.state.step > 0 and not self._is_over:
             self._save_if_due(busy=self.busy, any_busy=self.any_busy)
 
@@ -263,7 +268,7 @@ class Training:
         return self.run.course.epoch_step == step
 
     def _evaluate(self) -> None:
-        """Once after a step, however often it was cut short."""
+        """Evaluate once after a step, however often it was interrupted."""
         run, step = self.run, self.state.step
         if run.evaluated >= step:
             return
@@ -288,7 +293,8 @@ class Training:
         self._tell(MetricRecord(step, self.state.epoch, time.time(), values))
 
     def _check_best_metric(self, reported: dict[str, float]) -> None:
-        """After the first evaluation and the last. It is no error, since a later step may still report it."""
+        """Check for the metric after the first evaluation and the last. A missing one is not an
+        error, since a later step may still report it."""
         saving = self.adapter.spec.checkpointing
         is_due = self._is_over or not self._checked_best_metric
         self._checked_best_metric = True
@@ -307,7 +313,8 @@ class Training:
         """What all ranks conclude from an evaluation: how ``early_stopping`` stands, and why the run is over, if it is."""
         rule, so_far = self.adapter.spec.early_stopping, self.run.course.stopping
         value = None if rule is None else found.get(rule.metric)
-        # All go by what rank 0 found: evaluations that differ, or measure there alone, must not part the ranks.
+        # All follow rank 0's result: an evaluation that differs by rank, or runs only there, must
+        # not split the ranks.
         told = self.dist.all_gather([stop, value is not None, value or 0.0])
         _, has_value, value = told[0]
         ended = _said_in("evaluate", self.state.step) if any(row[0] for row in told) else ""
@@ -319,7 +326,8 @@ class Training:
         return stopping, ended or reason or ""
 
     def _save_if_due(self, *, busy: bool, any_busy: bool, asked: bool = False) -> None:
-        """Save this step; but shards that one rank cannot add to are of no use: then none does, and who is busy says so."""
+        """Save this step if due. If a rank is still busy, the checkpoint could not be completed, so
+        none saves and that rank reports it."""
         step = self.state.step
         due = asked or step % self.adapter.spec.checkpointing.every_n_steps == 0
         if self.checkpointer is None or not due:

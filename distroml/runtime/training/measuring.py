@@ -1,7 +1,8 @@
-"""An evaluation measures and moves nothing: what it leaves changed behind it is put back.
+"""Undoes the side effects of an evaluation.
 
-After a failure some ranks evaluate again and others are given the state, so whatever an evaluation moved by the way would
-make a difference. What it changes on purpose, such as rates, ``requires_grad`` and the user's values, stays.
+After a failure some ranks evaluate again and others are given the state, so side effects would make
+them diverge. What it changes on purpose, such as rates, ``requires_grad`` and the user's values,
+stays.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
 
 @contextmanager
 def measuring(state: TrainState) -> Iterator[None]:
-    """Around an evaluation. One that raises will be repeated, so then nothing that it did stays."""
+    """Wrap an evaluation. If it raises it will be repeated, so all its changes are undone."""
     settings = [read() for read, _ in _SETTINGS]
     statistics = [_Statistics(module) for module in _moving(state.model)]
     undo = _undo(state)
@@ -81,14 +82,14 @@ class _Statistics:
 
 
 def _moving(model: nn.Module) -> Iterable[_NormBase]:
-    """Layers whose statistics a forward pass moves unless somebody calls ``eval``."""
+    """Layers whose statistics a forward pass updates unless somebody calls ``eval``."""
     for module in model.modules():
         if isinstance(module, _NormBase) and module.training and module.track_running_stats:
             yield module
 
 
 def _undo(state: TrainState) -> Callable[[], None]:
-    """What puts back all that the user's code may have moved on purpose."""
+    """Prepare to undo even the changes that the user's code may make on purpose."""
     values = copy.deepcopy(state.values)
     options = [
         {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}

@@ -18,7 +18,7 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
         giver: whose they are, for errors.
 
     Raises:
-        DistroMLError: something is no number, or has no name; says which.
+        DistroMLError: something is not a number, or has no name; says which.
     """
     if values is None:
         return {}
@@ -48,7 +48,7 @@ def _as_float(value: Any, name: str, giver: str) -> float:
         number = value.item() if callable(getattr(value, "item", None)) else value
         if not isinstance(number, (str, bytes, bytearray)):
             return float(number)
-    except Exception:  # of whatever it is
+    except Exception:  # an arbitrary object may raise anything
         pass
     raise DistroMLError(f"{giver} gave {name!r} = {_shown(value)}; a metric is one number.")
 

@@ -31,7 +31,7 @@ class MLP(nn.Module):
 class CNN(nn.Module):
     """Two convolutions with BatchNorm, pooling and a linear head: [n, pixels] to [n, classes].
 
-    The pixels of one sample are laid out as a square; what is missing to one is zero.
+    The pixels of one sample are laid out as a square, padded with zeros.
     """
 
     def __init__(self, inputs: int, channels: int, dropout: float, classes: int) -> None:

@@ -12,7 +12,8 @@ from torch import nn
 
 
 def begin_to_train(model: nn.Module) -> None:
-    """Put what came in eval mode without anybody's choice into training mode; all else is as the user wants it.
+    """Switch modules that are in eval mode only by default to training mode; leave the user's
+    choices alone.
 
     That is a model whose root evaluates, and a part of it that a ``from_pretrained`` returns in eval mode, unless all of its
     parameters are frozen.
@@ -30,7 +31,7 @@ def _learns(module: nn.Module) -> bool:
 
 @contextmanager
 def kept(*models: nn.Module) -> Iterator[None]:
-    """Whatever happens to them in between, each module is afterwards in the mode that it has now."""
+    """Restore each module's current mode on exit."""
     before = {module: module.training for model in models for module in model.modules()}
     try:
         yield

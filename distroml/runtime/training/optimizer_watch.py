@@ -95,7 +95,8 @@ class OptimizerWatch:
 
 
 def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
-    """Scale the gradients of ``parameters`` so that their norm is at most ``norm``; the norm that they had."""
+    """Scale the gradients of ``parameters`` so that their norm is at most ``norm``. Returns the
+    norm before clipping."""
     gradients = [one.grad for one in parameters if one.grad is not None]
     total = norm_of(gradients)
     share = (norm / (total + 1e-6)).clamp(max=1.0)

@@ -42,7 +42,8 @@ class Course(msgspec.Struct, omit_defaults=True):
     ended: str = ""
     """Why it is over before its last step; all ranks with this state know it."""
     asked_to_end: bool = False
-    """Whether ``train_step`` asked for that, here or on another rank. It is so once all ranks have heard of it."""
+    """Whether ``train_step`` asked for that, here or on another rank. It takes effect once all
+    ranks have heard of it."""
     stopping: Progress = Progress()
     """Progress of the metric that ``early_stopping`` watches."""
     epochs: int = 0
@@ -50,7 +51,7 @@ class Course(msgspec.Struct, omit_defaults=True):
     epoch_step: int = 0
     """The step that completed the last of them."""
     schedules_itself: bool = False
-    """Whether the user's code moves the learning-rate scheduler."""
+    """Whether the user's code steps the learning-rate scheduler."""
     own_loss: bool | None = None
     """Whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet."""
 
@@ -66,8 +67,8 @@ class Run:
     evaluated: int = -1
     """The newest step after which the model was evaluated."""
     records: deque[MetricRecord] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_RECORDS))
-    """The newest, none missing between the first of them and the state's step: history takes what one rank tells of a
-    generation for all that there is to tell."""
+    """The newest records, without gaps up to the state's step: history treats what one rank reports
+    for a generation as complete."""
     course: Course = field(default_factory=Course)
     data: dict[str, Any] = field(default_factory=dict)
     """What the source of batches needs to go on from the state's step; plain values."""
@@ -81,7 +82,8 @@ class Run:
         return 2 * self.state.step + (self.evaluated == self.state.step)
 
     def note(self, values: dict[str, float]) -> None:
-        """Keep newer values; beside them, of too many older ones the first in name order: the same on all ranks."""
+        """Record new values. Beyond the limit, older metrics are kept in name order, so all ranks
+        keep the same."""
         older = {name: value for name, value in self.metrics.items() if name not in values}
         kept = first_of(older, MAX_KEPT_METRICS - len(values))
         newest = {**self.metrics, **values}

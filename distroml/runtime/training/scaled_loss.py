@@ -16,7 +16,8 @@ _MARK = "_distroml_unscaled"
 
 
 def remember_scaling() -> None:
-    """Let what ``GradScaler.scale`` returns know what it was made of, in this process; once or more often."""
+    """Patch ``GradScaler.scale`` in this process so that its result remembers the unscaled loss.
+    Idempotent."""
     plain = torch.amp.GradScaler.scale
     if hasattr(plain, _MARK):
         return

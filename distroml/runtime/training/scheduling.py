@@ -1,7 +1,8 @@
-"""Who moves the learning-rate scheduler: the runtime once after each step, or the user's own code.
+"""Who steps the learning-rate scheduler: the runtime once after each step, or the user's own code.
 
-Both together would move it twice. Scripts step it in each step, in every k-th one or once per epoch, so the first call may come
-when the runtime has moved it many times already. Therefore the adapter's code is looked at before the first step.
+Both together would step it twice. Scripts step it in each step, in every k-th one or once per
+epoch, so the first call may come when the runtime has stepped it many times already. Therefore the
+adapter's code is looked at before the first step.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def calls_step(adapter: object, scheduler: object) -> bool:
 
 
 def places(scheduler: Any) -> Places:
-    """How far a scheduler has moved, and each of which it is made: differs after any ``step``."""
+    """The positions of a scheduler and of its inner schedulers; they change with any ``step``."""
     return tuple(
         (getattr(one, "_step_count", None), getattr(one, "last_epoch", None))
         for one in _all_in(scheduler)
@@ -45,7 +46,8 @@ def places(scheduler: Any) -> Places:
 
 
 def check_first_call(steps_done: int) -> None:
-    """Check that a call which the code did not show comes before the runtime has moved the scheduler.
+    """Check that a ``step`` call that code inspection missed comes before the runtime has stepped
+    the scheduler.
 
     Raises:
         DistroMLError: it does not.
@@ -67,7 +69,7 @@ def moved_too_early() -> DistroMLError:
 
 
 def check_knows_enough(scheduler: Any, shards: int) -> None:
-    """Check that ``train_step``, which moved ``scheduler``, does so alike on all ranks.
+    """Check that ``train_step``, which stepped ``scheduler``, does so alike on all ranks.
 
     Args:
         shards: into how many each batch is cut.

@@ -1,4 +1,5 @@
-"""Running statistics (BatchNorm and the like): the same on all ranks, and as if nothing had been cut.
+"""Running statistics (BatchNorm and the like): the same on all ranks, and as if the batch had not
+been sharded.
 
 Each logical shard's forward pass starts from the statistics that the step began with. Those of all shards are then
 averaged, weighted by samples and added in shard order. They are linear in each batch's statistics, so this is what
@@ -23,7 +24,8 @@ MAX_CACHE_BYTES = 64 * 1024
 class RunningStatistics:
     """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
 
-    Of buffers that are not persistent only small ones are taken, and as far as they keep their shape: others are caches.
+    Non-persistent buffers are included only if they are small and keep their shape: others are
+    caches.
 
     Elements that are equal in all shards (constants) keep their bits, and counters take the value of the first
     shard that had samples. A shard without samples weighs nothing. Extra state is not exchanged.
@@ -39,7 +41,7 @@ class RunningStatistics:
         self._extra_before: list[tuple[nn.Module, Any]] = []
 
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
-        """Use the buffers that ``modules`` have now, where they are others."""
+        """Use the buffers that ``modules`` have now, if they have changed."""
         if modules is not self._modules or _counts(modules) != self._counts:
             self._follow(modules)
 
@@ -49,10 +51,10 @@ class RunningStatistics:
         self._buffers = sorted(_buffers_of(modules), key=lambda one: -one.first.element_size())
         self._extra = [one for one in modules.values() if _has_extra_state(one)]
         self.size_bytes = sum(buffer.nbytes for buffer in self._buffers)
-        """Of one shard's statistics, packed."""
+        """Packed size of one shard's statistics."""
 
     def remember(self) -> None:
-        """A step begins."""
+        """Save the values at the start of a step."""
         self._remembered = self._buffers
         if len(self._before) != self.size_bytes:
             self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
@@ -60,7 +62,7 @@ class RunningStatistics:
         self._extra_before = [(one, copy.deepcopy(one.get_extra_state())) for one in self._extra]
 
     def restore(self) -> None:
-        """As when the step began."""
+        """Restore the values from the start of the step."""
         for module, extra in self._extra_before:
             module.set_extra_state(copy.deepcopy(extra))
         at = 0
@@ -98,7 +100,7 @@ class RunningStatistics:
 
 
 def _mean(rows: Tensor, shares: Tensor) -> Tensor:
-    """The weighted mean of numbers that have one; else the first row."""
+    """The weighted mean, for dtypes that can be averaged; otherwise the first row."""
     if len(rows) == 1 or not (rows.is_floating_point() or rows.is_complex()):
         return rows[0]
     wide = rows.to(torch.complex128 if rows.is_complex() else torch.float64)

@@ -34,7 +34,7 @@ def take_step(
 
     Raises:
         CollectiveBroken: another rank is gone; the state is as it was.
-        DistroMLError: ``train_step`` did what it must not; the state may be that of no step.
+        DistroMLError: ``train_step`` did what it must not; the state may be between two steps.
     """
     before = _copy_of(adapter, state) if state.exchanges_after_moving else None
     dist.begin_step(state, shards, flags, ready)
@@ -83,6 +83,7 @@ def _seed(adapter: FrameworkAdapter, dist: Dist, part: int) -> None:
 
 
 def _copy_of(adapter: FrameworkAdapter, state: TrainState) -> StateBlob:
-    """For steps that exchange gradients again after parameters have moved, as those of two networks that compete do."""
+    """Copy the state, for steps that exchange gradients again after parameters have moved, as in
+    adversarial training."""
     blob = adapter.serialize_state(state)
     return StateBlob({name: tensor.clone() for name, tensor in blob.tensors.items()}, blob.values)

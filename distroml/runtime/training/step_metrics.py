@@ -1,9 +1,10 @@
 """The metrics of a step, and which number is its loss.
 
-The loss is what ``train_step`` returns under that name, else what it gave to ``dist.backward``. It is shown, kept in checkpoints
-and compared by ``keep_best``. A ``ReduceLROnPlateau`` that the runtime moves goes by what was given to ``dist.backward``: all ranks
-have exchanged that before the parameters move. A rank that is lost right after the move takes what it returned along, and the
-others could neither go by the mean nor go back.
+The loss is what ``train_step`` returns under that name, else what it gave to ``dist.backward``. It
+is shown, kept in checkpoints and compared by ``keep_best``. A ``ReduceLROnPlateau`` that the
+runtime steps uses what was given to ``dist.backward``: all ranks have exchanged that before the
+parameters change. If a rank is lost right after the update, its returned value is lost too, and the
+others could neither compute the mean nor roll back.
 
 Scripts may return a loss on some ranks only, so whether the ranks exchange it never depends on what one of them returned.
 """
@@ -23,10 +24,10 @@ from distroml.runtime.training.metrics import as_metrics, first_of
 from distroml.runtime.training.step_notes import StepTotals
 
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4
-"""The user's, beside loss, lr, step_time and throughput."""
+"""Limit on the user's metrics, in addition to loss, lr, step_time and throughput."""
 LOOK_EVERY_N_STEPS = 64
-"""Most scripts return the loss that they gave to ``dist.backward``, or none, and need no exchange for it. Whether one still does
-is looked at so often."""
+"""Most scripts return the loss that they gave to ``dist.backward``, or none, and need no exchange
+for it. That is rechecked at this interval."""
 ROUNDING = 1e-6
 """How much the two may differ, relative to their size, and be the same loss."""
 MAX_TOLD = 10
@@ -34,7 +35,7 @@ MAX_TOLD = 10
 
 
 class StepMetrics:
-    """Those of one step, as they become known.
+    """The metrics of one step, as they become known.
 
     Args:
         step: steps completed with this one.
@@ -75,7 +76,7 @@ class StepMetrics:
             rows = dist.all_gather(row)
         except CollectiveBroken:
             if own_loss:
-                del self.values["loss"]  # no loss is better than one of another kind
+                del self.values["loss"]  # better to show no loss than a different kind
             raise
         _check_same_names(rows, further, dist.rank)
         loss, means = _means(rows)
@@ -83,7 +84,7 @@ class StepMetrics:
         return self._judge(loss, own_loss)
 
     def _judge(self, loss: float | None, own_loss: bool | None) -> bool | None:
-        """Take the returned ``loss`` where it is another one; None: not all ranks returned one."""
+        """Take the returned ``loss`` if it differs; None: not all ranks returned one."""
         if self._whole:
             own_loss = loss is not None and not math.isclose(
                 loss, self.values["loss"], rel_tol=ROUNDING
@@ -111,7 +112,8 @@ def _loss_in(returned: Mapping[str, Any]) -> float | None:
 
 
 def _row(further: Mapping[str, float], samples: int, loss: float | None) -> list[float]:
-    """As long for any metrics, so that ranks which return different ones can tell: a collective of two sizes breaks off."""
+    """Pack metrics into a fixed-length row, so that ranks can detect differing names; mismatched
+    sizes would break the collective."""
     names = sorted(further)
     digest = hashlib.sha256(repr(names).encode()).digest()[:6]  # a float64 holds 6 bytes exactly
     sums = [further[name] * samples if samples else 0.0 for name in names]
@@ -126,7 +128,8 @@ def _row(further: Mapping[str, float], samples: int, loss: float | None) -> list
 
 
 def _means(rows: Sequence[Sequence[float]]) -> tuple[float | None, list[float]]:
-    """Over all samples, added in rank order: of the loss, None where not all ranks have one, and of the metrics."""
+    """The means of the loss (None unless all ranks have one) and of the metrics over all samples,
+    summed in rank order."""
     _, samples, with_loss, loss, *sums = (sum(column) for column in zip(*rows, strict=True))
     if not samples:
         return None, []

@@ -41,7 +41,7 @@ FIXED_BYTES = 8 * len(Fixed._fields)
 
 @dataclass(frozen=True)
 class StepTotals:
-    """What a completed step was, over all logical shards; equal on all ranks."""
+    """A completed step's totals over all logical shards; equal on all ranks."""
 
     loss: float
     metrics: dict[str, float]
@@ -49,7 +49,7 @@ class StepTotals:
     ids: tuple[tuple[float, float], ...]
     """Digests of the sample ids, by shard."""
     least_waited_s: float
-    """Of the rank that waited shortest for others in the step before."""
+    """The shortest time that any rank waited for others in the previous step."""
     save_request: int = 0
     """The newest request for a checkpoint that each rank is ready to answer after this step."""
     any_busy: bool = False
@@ -58,7 +58,8 @@ class StepTotals:
     """Whether all had the same parameters, as far as they looked."""
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
-        """These, of the newest backward pass of a step, with those of the passes before it."""
+        """Combine these totals, of a step's latest backward pass, with those of its earlier
+        passes."""
         if earlier is None:
             return self
         return replace(
@@ -74,7 +75,7 @@ class ShardNote:
     loss_sum: float = 0.0
     samples: int = 0
     sums: dict[str, float] = field(default_factory=dict)
-    """Of each metric over the samples."""
+    """Each metric's sum over the samples."""
     parameters: int = 0
     """A fingerprint of the parameters, where they changed before this exchange."""
 
@@ -115,7 +116,8 @@ def size_of(note: ShardNote) -> int:
 
 
 def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, list[float]]:
-    """What the notes of all shards, uint8 of shape [shards, size], come to, and the samples of each.
+    """The totals of all shards' notes (uint8 of shape [shards, size]), and each shard's sample
+    count.
 
     Args:
         names: of the metrics, in name order.

@@ -21,7 +21,7 @@ class StepStart:
         self._scale = copy.copy(state.loss_scale)
         self._options = [_options_of(group) for group in param_groups_of(state)]
         self.options_digest = zlib.crc32(repr(list(map(_numbers_of, self._options))).encode())
-        """Equal on ranks whose learning rates and other options are."""
+        """Equal on ranks with the same learning rates and other options."""
         self._modes = [(module, module.training) for module in modules]
 
     def put_back(self, state: TrainState) -> None:

@@ -42,7 +42,8 @@ class StepClock:
             ]
 
     def saw_pause(self, seconds: float) -> None:
-        """What lay between two steps (evaluation, the copy of a checkpoint): nobody may take it for a hang."""
+        """Record a pause between two steps (evaluation, copying a checkpoint), so that it is not
+        mistaken for a hang."""
         if self._recent:
             self._recent[-1] += seconds
 

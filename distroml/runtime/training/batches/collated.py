@@ -87,7 +87,8 @@ def _some(values: Sequence[object]) -> str:
 
 
 def _gives_several(kind: type) -> bool:
-    """Whether torch's ``__getitems__`` is there, and knows what ``__getitem__`` does: a subclass may have changed that one."""
+    """Whether torch's ``__getitems__`` exists and matches ``__getitem__``, which a subclass may
+    have overridden."""
     owners = [
         next((place for place, base in enumerate(kind.__mro__) if name in vars(base)), None)
         for name in ("__getitems__", "__getitem__")

@@ -1,7 +1,7 @@
 """Where the step loop's batches come from; here: samples by index, in our order.
 
-Batches come by logical shard, so who computes a shard changes nothing about what is in it. ``loaded_batches`` are those of
-the user's own data loaders, ``streamed_batches`` those of data without index or length.
+Batches come by logical shard, so who computes a shard changes nothing about what is in it.
+``loaded`` handles the user's own data loaders, ``streamed`` handles data without index or length.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class LocalBatch:
 
 
 class Ranks(Protocol):
-    """What a source needs of ``Dist``: which shards are this rank's, and a word with the other ranks."""
+    """What a source needs of ``Dist``: which shards are this rank's, and a way to talk to the other
+    ranks."""
 
     @property
     def shards(self) -> LogicalShards: ...
@@ -203,7 +204,7 @@ def is_indexed(samples: Any) -> bool:
 
 
 def _is_table(samples: Any) -> bool:
-    """Whether it is a DataFrame, whose index is that of its columns."""
+    """Whether it is a DataFrame, which is indexed by column."""
     return hasattr(samples, "iloc") and hasattr(samples, "columns")
 
 
@@ -256,8 +257,8 @@ def _name_of(dataset: Any) -> str:
 
 
 def _chosen(samples: Any) -> str:
-    """Names the samples that a ``Subset`` has of a whole, also within a ``ConcatDataset``: ranks that split it differently
-    would train on each other's held-out samples."""
+    """Identify the samples that a ``Subset`` selects, also within a ``ConcatDataset``: ranks that
+    split it differently would train on each other's held-out samples."""
     if isinstance(samples, Subset):
         own = hashlib.sha256(np.asarray(samples.indices, dtype=np.int64).tobytes()).hexdigest()
         return f"{own[:16]}:{_chosen(samples.dataset)}"

@@ -24,9 +24,10 @@ _NOTHING = object()
 class LoadedBatches(BatchSource):
     """Batches of a user's data loaders.
 
-    An epoch has as many steps as the longest loader has batches; a shard that is through shows its last batch
-    again, without weight. The sizes of a batch are agreed upon by one small collective per step. Where a loader has no
-    ``len()``, each is read one batch ahead, and the same collective says whether the epoch ends.
+    An epoch has as many steps as the longest loader has batches; an exhausted shard repeats its
+    last batch with zero weight. The sizes of a batch are agreed upon by one small collective per
+    step. Where a loader has no ``len()``, each is read one batch ahead, and the same collective
+    says whether the epoch ends.
 
     Args:
         build: makes the loader of a logical shard.
@@ -188,7 +189,7 @@ class _Loader:
 
 
 def _length(loader: Any, *, drop_last: bool) -> int | None:
-    """Batches of an epoch; None where only reading them tells."""
+    """Batches of an epoch; None if unknown until they are read."""
     try:
         batches = len(loader)
         if not drop_last or getattr(loader, "drop_last", False):

@@ -35,7 +35,8 @@ def parts_of(batch: Any, samples: int, parts: int, least: int = 1) -> list[tuple
 
 
 def _rows(value: Any, samples: int, begin: int, end: int, is_inside: bool = False) -> Any:
-    """Rows ``begin`` to ``end`` of all in ``value`` that has a row for each sample; ``value`` itself where nothing has."""
+    """Slice rows ``begin`` to ``end`` from everything in ``value`` that has a row per sample; the
+    rest is unchanged."""
     if isinstance(value, Tensor):
         return value[begin:end] if value.dim() and len(value) == samples else value
     if isinstance(value, Mapping):

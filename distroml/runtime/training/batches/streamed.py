@@ -124,7 +124,8 @@ class StreamedBatches(BatchSource):
     # --- reading -----------------------------------------------------------------------------------------------
 
     def _go_to(self, step: int, cursor: DataCursor) -> None:
-        """Have the samples of ``step``; where the stream stands elsewhere, from the beginning of the epoch."""
+        """Load the samples of ``step``, rereading the epoch from its start if the stream is
+        elsewhere."""
         if step == self._step:
             return
         if cursor.batch == 0 or step != self._step + 1:
@@ -139,7 +140,7 @@ class StreamedBatches(BatchSource):
         if self._spent:
             self._stream = self._again()
         if callable(set_epoch := getattr(self._stream, "set_epoch", None)):
-            set_epoch(epoch)  # Hugging Face's shuffle by it
+            set_epoch(epoch)  # Hugging Face streams shuffle by epoch
         self._own = OwnGenerators(stream=self._stream)
         self._seed_for("epoch", epoch)
         self._iterator = iter(self._stream)
@@ -147,7 +148,7 @@ class StreamedBatches(BatchSource):
         self._read = []
 
     def _next(self, step: int) -> None:
-        """Read the samples of ``step``, and so many more that it is clear whether another batch follows."""
+        """Read the samples of ``step``, and enough more to know whether another batch follows."""
         self._seed_for("stream", step)
         size = self._batch_size
         wanted = size + (size if self._drops else self._least)

@@ -27,7 +27,7 @@ class Bucket:
     """
 
     rows: Tensor
-    """Of its first row the sum over all shards becomes the gradients of the parameters."""
+    """The first row receives the sum over all shards, which becomes the parameters' gradients."""
     arrived: Tensor
     """Where the shards' own gradients are: in ``rows``, or in memory that other ranks see."""
 
@@ -95,7 +95,7 @@ class Bucket:
 
     @property
     def marked(self) -> float:
-        """Sum over all shards of the element behind the gradients."""
+        """Sum over all shards of the element after the gradients."""
         return float(self.rows[0, self.count - 1])
 
     def _view(self, row: Tensor, place: int) -> Tensor:
@@ -109,7 +109,7 @@ class Bucket:
 
 
 def even(elements: int) -> int:
-    """The width of a row, so that complex numbers lie whole in each."""
+    """Round up a row's width so that no complex number straddles two rows."""
     return elements + elements % 2
 
 

@@ -22,7 +22,7 @@ class Lane:
         self._open = 0
         self._done = threading.Condition()
         self.failure: BaseException | None = None
-        """The first one; it ends the generation, so nothing follows it."""
+        """The first failure; it ends the generation, so nothing follows it."""
         threading.Thread(target=self._run, name="gradient-sync", daemon=True).start()
 
     def submit(self, reduce: Callable[[], None]) -> None:

@@ -21,7 +21,7 @@ class GradientLayout:
     Parameters are numbered in the order of the buckets: dictionaries of them are slow.
 
     Args:
-        fast: give up the bits where that is faster.
+        fast: trade bitwise reproducibility for speed.
         carries: whether notes may ride along with a bucket.
         arrived: called when autograd has added up a gradient, with the parameter's number.
     """
@@ -42,14 +42,14 @@ class GradientLayout:
         self.stream = Stream(self.buckets[0].rows.device if self.buckets else CPU)
         small = [bucket for bucket in self.buckets if bucket.size_bytes <= SMALL_BYTES]
         self.carrier = small[0] if small and carries and shards.world_size > 1 else None
-        """With whose gradients the notes of a step travel."""
+        """The bucket that carries a step's notes."""
         self.parameters = [one for bucket in self.buckets for one in bucket.parameters]
         self.places = [
             (number, place)
             for number, bucket in enumerate(self.buckets)
             for place in range(len(bucket.parameters))
         ]
-        """Of each parameter: its bucket, and its place there."""
+        """Each parameter's bucket, and its index there."""
         self.usual: list[int] | None = None
         """How often each gradient comes. Not known before the first exchange, which therefore begins when all have come."""
         self._hooks = [
@@ -58,7 +58,7 @@ class GradientLayout:
         ]
 
     def expected(self) -> list[int]:
-        """Gradients that will come for each bucket; more than ever do, where that is not known yet."""
+        """Gradients expected per bucket; an unreachably high number while that is unknown."""
         if self.usual is None:
             return [2**62] * len(self.buckets)
         expected = [0] * len(self.buckets)

@@ -5,8 +5,8 @@ in buckets; an all-reduce promises neither. Large buckets: all_to_all gives each
 adds them, all_gather spreads the sums. Small ones: everybody gets everything and adds it itself, in one exchange
 instead of two. Ranks that are all on one host add large ones up in shared memory (``host_sum``).
 
-``FastSum`` gives up the bits where that is faster: a rank adds its own shards first and sends their sum, however many
-there are, and buckets that are too large for all_to_all are all-reduced.
+``FastSum`` trades bitwise reproducibility for speed: a rank adds its own shards first and sends
+their sum, however many there are, and buckets that are too large for all_to_all are all-reduced.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HALF = (torch.float16, torch.bfloat16)
 
 
 class Line(Protocol):
-    """What exchanges the memory in which buckets lie: the ``RankGroup`` or the ``DeviceGroup`` of a generation."""
+    """The transport for buckets: a generation's ``RankGroup`` or ``DeviceGroup``."""
 
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
@@ -47,9 +47,9 @@ class OrderedSum:
         self._line, self._shards = line, shards
         self._scratch: dict[tuple[int, str], Tensor] = {}
         self._on_host: dict[int, HostSum] = {}
-        """Of the buckets that go through shared memory."""
+        """The sums of the buckets that go through shared memory."""
         self._is_apart = not isinstance(line, RankGroup)
-        """Whether the ranks are known to share none."""
+        """Whether the ranks are known to share no memory."""
 
     def reduce(self, bucket: Bucket) -> None:
         """Leave the sum in the first row of ``bucket``.
@@ -157,7 +157,7 @@ class FastSum:
 
 
 def _first_for_all(rows: Tensor) -> Tensor:
-    """The rows, after each of them took the value of the first."""
+    """Copy the first row into all the others, and return the rows."""
     rows[1:].copy_(rows[0].expand_as(rows[1:]))
     return rows
 

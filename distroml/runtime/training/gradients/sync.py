@@ -1,8 +1,9 @@
 """Gradients of all logical shards become one, while backward is still going on.
 
-Autograd tells of each gradient as it is ready. It is copied into its bucket, and once the rank's last shard has filled a
-bucket it is reduced in a thread, behind the rest of backward; the last bucket has nothing to hide behind and is
-reduced where it is. Buckets are exchanged in a fixed order, since all ranks must do the same.
+Autograd reports each gradient as it is ready. It is copied into its bucket, and once the rank's
+last shard has filled a bucket it is reduced in a thread, overlapping the rest of backward; the last
+bucket has nothing to overlap with and is reduced inline. Buckets are exchanged in a fixed order,
+since all ranks must do the same.
 
 The model is not wrapped: nothing has to be rebuilt when the ranks change, only the rows of the buckets. They follow the
 model, which users freeze, unfreeze and change while they train.
@@ -55,7 +56,8 @@ class GradientSync:
         """Whether ``train_step`` is running: its gradients are those of all ranks."""
         self._lane: Lane | None = None
         self._row: int | None = None
-        """Whose gradients come: the place of a logical shard on this rank; None outside ``Dist.backward``."""
+        """Local index of the logical shard whose gradients are arriving; None outside
+        ``Dist.backward``."""
         self._silent = self._adding = self._last = self._has_samples = False
         self._arrived: list[int] = []
         """How often the gradient of each parameter has come in this backward pass: more than once under reentrant
@@ -200,14 +202,16 @@ class GradientSync:
         self._settle(index, number)
 
     def _came_too_often(self, index: int) -> DistroMLError:
-        """For gradients whose bucket is on its way: how often they come decides when it sets off."""
+        """Handle an extra gradient for a bucket that was already sent; the expected count decides
+        when it is sent."""
         return DistroMLError(
             f"The gradients of '{self._followed[self._layout.parameters[index]]}' and its neighbours came more often in this "
             "backward pass than in the first one; use torch.utils.checkpoint with use_reentrant=False."
         )
 
     def _settle(self, index: int, number: int) -> None:
-        """The bucket has this gradient; with the rank's last ones, buckets that are complete set off."""
+        """Record that the bucket has this gradient. In the rank's last part, send the buckets that
+        are complete."""
         self._arrived[index] += 1
         if not self._last:
             return
@@ -247,7 +251,8 @@ class GradientSync:
             self._submit(bucket)
         self._next = len(layout.buckets)
         if layout.stream.is_beside:
-            torch.cuda.current_stream().synchronize()  # its own work is no waiting for others
+            # This rank's own GPU work must not count as waiting.
+            torch.cuda.current_stream().synchronize()
         began_s = time.monotonic()
         with self._group.waiting() if layout.stream.is_beside else nullcontext():
             self._exchange_the_rest()
@@ -268,7 +273,7 @@ class GradientSync:
             self._lane.drain()
             if self._lane.failure is not None:
                 raise self._lane.failure
-        # Nothing is left for it to hide behind.
+        # No computation is left to overlap with.
         stream = self._layout.stream
         self._reduce(self._layout.buckets[-1], stream.mark())
         if not stream.finish(COLLECTIVE_TIMEOUT_S):

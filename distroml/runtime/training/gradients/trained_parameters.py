@@ -18,7 +18,7 @@ class TrainedParameters:
     """The parameters of some modules, and which of them require gradients.
 
     Args:
-        roots: modules by the name that those of their parameters begin with; "" for the model itself.
+        roots: modules by the prefix of their parameters' names; "" for the model itself.
     """
 
     def __init__(self, roots: Mapping[str, nn.Module]) -> None:
@@ -28,17 +28,19 @@ class TrainedParameters:
         self._found: list[int] = []
         self._flags: list[bool] = []
         self.modules: dict[str, nn.Module] = {}
-        """All of them by name; another object where the tree has changed."""
+        """All modules by name; replaced by a new dict when the tree changes."""
         self.named: dict[str, nn.Parameter] = {}
-        """All of them, by name."""
+        """All parameters, by name."""
         self.all: list[nn.Parameter] = []
-        """Each once, the frozen ones too; another object where they are others than before."""
+        """Each parameter once, including frozen ones; replaced by a new list when they change."""
         self.names: dict[nn.Parameter, str] = {}
-        """Of those that require gradients; another object where they are others than before."""
+        """Names of the parameters that require gradients; replaced by a new dict when they
+        change."""
         self._read()
 
     def refresh(self) -> None:
-        """Look again. It costs a microsecond or so per ten parameters, so each step does."""
+        """Rescan the modules. It costs a microsecond or so per ten parameters, so each step
+        does."""
         if self._look() != self._found or list(map(_is_trained, self.all)) != self._flags:
             self._read()
 

@@ -71,7 +71,8 @@ def settle_environment(environ: MutableMapping[str, str]) -> None:
 
 
 def claim(directory: Path, names: Sequence[str], timeout_s: float = CLAIM_TIMEOUT_S) -> int:
-    """The place in ``names`` of the first one that no other process has; it is this one's until it ends.
+    """Claim the first of ``names`` that no other process holds, until this one ends, and return its
+    index.
 
     Raises:
         DistroMLError: none became free in time.
@@ -101,7 +102,8 @@ def _lock(path: Path) -> bool:
 
 
 def moved(batch: Any, device: torch.device) -> Any:
-    """``batch`` with all in it that can be moved on ``device``: in tuples, lists and mappings of any depth."""
+    """Move everything movable in ``batch`` to ``device``, through tuples, lists and mappings of any
+    depth."""
     if device == CPU:
         return batch
     if callable(getattr(batch, "to", None)):  # tensors, packed sequences, graphs, encodings
@@ -138,16 +140,16 @@ class Stream:
 
     @property
     def is_beside(self) -> bool:
-        """Whether work is put here rather than done."""
+        """Whether work is queued on a separate stream rather than done inline."""
         return self._stream is not None
 
     def mark(self) -> torch.cuda.Event | None:
-        """What the present stream has been given so far."""
+        """Record an event after the work queued on the current stream so far."""
         return None if self._stream is None else torch.cuda.current_stream().record_event()
 
     @contextmanager
     def after(self, mark: torch.cuda.Event | None) -> Iterator[None]:
-        """What is done in this context is done here, once all up to ``mark`` has been."""
+        """Run the block's work on this stream, once everything up to ``mark`` is done."""
         if self._stream is None or mark is None:
             yield
             return
@@ -156,7 +158,7 @@ class Stream:
             yield
 
     def finish(self, timeout_s: float) -> bool:
-        """Wait until all of it is done; False where that takes longer."""
+        """Wait for all queued work; False on timeout."""
         if self._stream is None:
             return True
         end, ends_s = self._stream.record_event(), time.monotonic() + timeout_s

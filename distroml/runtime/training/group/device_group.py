@@ -1,8 +1,8 @@
 """Connects the GPUs of one generation: NCCL, for gradients only.
 
-Everything else (who stands where, notes of steps, states for ranks behind) goes through the ``RankGroup`` and so
-through host memory; this line is opened and aborted with it. Collectives are put on the present CUDA stream and return
-at once.
+Everything else (who stands where, notes of steps, states for ranks behind) goes through the
+``RankGroup`` and so through host memory; this group is opened and aborted with it. Collectives are
+put on the present CUDA stream and return at once.
 
 A collective whose partner died never ends by itself. ``ncclCommAbort`` makes it end, with garbage in its output:
 whoever waits for a stream asks the ``RankGroup`` afterwards whether it is whole, before anything that cannot be undone.
@@ -21,7 +21,7 @@ from torch import Tensor
 from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
 
 PREFIX = "nccl"
-"""Of its keys in the generation's store."""
+"""Prefix of its keys in the generation's store."""
 
 
 class DeviceGroup:
@@ -55,7 +55,8 @@ class DeviceGroup:
             self.abort()
 
         self._group.accompany(abort)
-        # In a thread of its own: NCCL's way to connect cannot be interrupted, only left alone (for good, if a rank is lost there).
+        # In a thread of its own: NCCL's way to connect cannot be interrupted, only abandoned (for
+        # good, if a rank is lost there).
         threading.Thread(target=build, name="nccl-build", daemon=True).start()
         with self._group.waiting():
             built.wait()

@@ -86,9 +86,10 @@ class Exchanges:
 
         Raises:
             CollectiveBroken: another rank is gone, or the agent ended the generation.
-            BarrierTimeout: some rank did not come in ``timeout_s``; says which, where that is known.
-            ValueError, TypeError: the name or the value cannot be.
-            DistroMLError: called in ``train_step`` where that cannot be.
+            BarrierTimeout: some rank did not come in ``timeout_s``; says which, where that is
+                known.
+            ValueError, TypeError: the name or the value is invalid.
+            DistroMLError: called in ``train_step`` at a point where it is not allowed.
         """
         self._may_exchange("agree")
         value = operator.index(value)
@@ -112,7 +113,7 @@ class Exchanges:
         return agreed
 
     def _may_exchange(self, call: str) -> None:
-        """Refuse what would be right only as long as nothing fails."""
+        """Reject exchanges that would be correct only as long as no rank fails."""
         if not self._in_step:
             return
         if self.is_concluded:

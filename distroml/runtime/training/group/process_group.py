@@ -122,7 +122,7 @@ class RankGroup:
             return
         with self._lock:
             self._before = frozenset(open_sockets())
-        # In a thread of its own: the constructor cannot be interrupted, only left alone.
+        # In a thread of its own: the constructor cannot be interrupted, only abandoned.
         threading.Thread(target=self._build, name="group-build", daemon=True).start()
         with self.waiting():
             self._built.wait()
@@ -158,12 +158,14 @@ class RankGroup:
             self._built.set()
 
     def check(self) -> None:
-        """Raise ``CollectiveBroken`` if the generation is over for this rank; before what cannot be undone."""
+        """Raise ``CollectiveBroken`` if the generation is over for this rank. Call it before
+        anything irreversible."""
         if self.broken is not None:
             raise CollectiveBroken(self.broken)
 
     def accompany(self, abort: Callable[[], None]) -> None:
-        """Have ``abort`` called, in a thread, when this group is aborted; at once where it has been."""
+        """Have ``abort`` called, in a thread, when this group is aborted; at once if it already
+        was."""
         with self._lock:
             if self.broken is None:
                 self._companions.append(abort)
@@ -190,7 +192,7 @@ class RankGroup:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Meanwhile this rank waits for others: it is not the one that hangs."""
+        """Mark this rank as waiting for others, so that it is not blamed for a hang."""
         self.blocked_since_s = time.monotonic()
         try:
             yield

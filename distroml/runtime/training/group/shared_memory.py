@@ -1,8 +1,9 @@
 """Memory that the ranks of one host share, so that their gradients need not go through the network stack.
 
-Each rank makes a piece of anonymous memory and tells the others its process and descriptor; they find it under ``/proc``.
-It has no name in any file system, so nothing is left behind, however a rank ends. Ranks that cannot see each other's, since
-they are on other hosts or in other containers, go through the network as ever.
+Each rank makes a piece of anonymous memory and tells the others its process and descriptor; they
+find it under ``/proc``. It has no name in any file system, so nothing is left behind, however a
+rank ends. Ranks that cannot see each other's, since they are on other hosts or in other containers,
+go through the network as usual.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ def _make(token: bytes, size_bytes: int) -> int | None:
 
 
 def _open(told: list[int], size_bytes: int) -> Tensor | None:
-    """The memory that a rank told of; None where this process cannot see it, or finds something else in its place."""
+    """Map the memory that a rank announced; None if this process cannot see it, or finds something
+    else in its place."""
     pid, number, *token = told
     path = f"/proc/{pid}/fd/{number}"
     with suppress(OSError, RuntimeError):

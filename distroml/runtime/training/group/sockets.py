@@ -24,7 +24,8 @@ def open_sockets() -> dict[str, int]:
 
 
 def shut_down(names: frozenset[str] | None, but_for: frozenset[str] = frozenset()) -> int:
-    """Shut the TCP connections called ``names`` (None: all) down, except ``but_for``; how many there were.
+    """Shut the TCP connections called ``names`` (None: all) down, except ``but_for``, and return
+    their number.
 
     Never a listening socket: Gloo's failing ``accept`` would end the process. Descriptors stay open; they are Gloo's
     to close.

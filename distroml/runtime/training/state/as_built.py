@@ -1,4 +1,4 @@
-"""What belongs to a model and is no element of a tensor, and what of it has changed since the model was built.
+"""The parts of a model other than tensor values, and how they have changed since it was built.
 
 Every worker builds the same model. So only differences are saved: a layer that was unfrozen or put into eval mode, a
 parameter that was given another type, shape or memory format, a layer that counts its calls in a plain attribute. For most
@@ -29,7 +29,7 @@ _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
 class Form(NamedTuple):
-    """What a tensor is, beside its elements."""
+    """A tensor's properties other than its values."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -86,7 +86,8 @@ class AsBuilt:
 
 
 def changes(model: nn.Module, built: AsBuilt, plain: Names) -> dict[str, Any]:
-    """What makes a model that was built alike into one like ``model``, for ``apply_forms`` and ``apply_flags``."""
+    """The changes that make a freshly built model match ``model``, for ``apply_forms`` and
+    ``apply_flags``."""
     found: dict[str, Any] = {
         "forms": {
             name: [form.dtype, list(form.shape), list(form.strides)]
@@ -250,7 +251,8 @@ def _changed_attributes(now: Attributes, built: Attributes) -> Attributes:
 
 
 def _set_attributes(module: nn.Module, wanted: dict[str, Any]) -> None:
-    """Past ``__setattr__``, as they were read; one that is not ``wanted`` was not there, or only in the class."""
+    """Set attributes directly, bypassing ``__setattr__``. Those not ``wanted`` are deleted: the
+    instance did not have them."""
     own, now = vars(module), _attributes(module)
     for name in now.keys() - wanted.keys():
         del own[name]

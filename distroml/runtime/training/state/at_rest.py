@@ -40,7 +40,8 @@ from distroml.runtime.training.state.train_state import (
 )
 
 USER_EXACT = "user_exact"
-"""Has ``TrainState.values`` exactly, where ``user`` cannot hold all: workers of the first version read that one."""
+"""Key of the exact ``TrainState.values``, if ``user``, which first-version workers read, cannot
+hold them all."""
 PLAIN_VALUES = frozenset(
     (
         "user", USER_EXACT, "model", "optimizer", "optimizers", "scheduler", "schedulers", "carried", "dtypes", "problems",
@@ -53,7 +54,7 @@ MAX_TOLD = 5
 
 
 def dump(state: TrainState, carried: Carried | None = None) -> StateBlob:
-    """``state`` at rest; its tensors are the live ones.
+    """Serialize ``state``; the blob's tensors are the live ones.
 
     What cannot be saved is named in it, for those who mean to keep it: see ``to_store``.
 
@@ -103,7 +104,7 @@ def _plain_user_values(state: TrainState, aside: Aside) -> Any:
 
 
 def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> TrainState:
-    """``state`` made equal to the one that ``dump`` made ``blob`` of.
+    """Restore ``state`` from a ``blob`` that ``dump`` made.
 
     Raises:
         DistroMLError: the blob is of another model or optimizer; names what differs.
@@ -159,7 +160,7 @@ def to_store(blob: StateBlob) -> dict[str, Any]:
     """The values of a blob as JSON and MessagePack hold them alike, also those that an adapter has added to them.
 
     Raises:
-        DistroMLError: there is something that is no plain value; names it.
+        DistroMLError: there is something that is not a plain value; names it.
     """
     aside, values = Aside(), dict(blob.values)
     for name, value in blob.values.items():

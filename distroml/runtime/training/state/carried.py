@@ -38,9 +38,10 @@ NOT_CARRIED = frozenset(("holdout",))
 DATA = (DataLoader, Dataset, Sampler)
 """The cursor in the data is the runtime's."""
 LATE = "*"
-"""Among the states by attribute: the names of those that were made late. No attribute is called so."""
+"""Key, among the attribute states, of the names of lazily created attributes. It is not a valid
+attribute name."""
 PATIENCE_STEPS = 100
-"""For how long a state may wait for its attribute before the log tells of it."""
+"""For how long a state may wait for its attribute before that is logged."""
 
 
 class Waiting(NamedTuple):
@@ -53,7 +54,7 @@ class Waiting(NamedTuple):
 class Carried:
     """The attributes of an adapter that are part of its training state.
 
-    What has no plain form, or does not fit, is told of once in the log and left as it is.
+    What has no plain form, or does not fit, is logged once and left as it is.
     """
 
     def __init__(self, adapter: object) -> None:
@@ -61,7 +62,7 @@ class Carried:
         self._unmoved: dict[str, int] = {}
         """Fingerprints of the models that no step has changed yet: each worker builds them alike."""
         self._attributes: dict[str, Attributes] = {}
-        """Plain ones of the models that were there before the first step."""
+        """Plain attributes of the models that existed before the first step."""
         self._watches = False
         self._made: dict[str, int] = {}
         """Fingerprints of what was made after that, when it was new."""
@@ -150,7 +151,8 @@ class Carried:
             self._waits_for = None
 
     def trained(self, state: TrainState) -> tuple[dict[str, nn.Module], list[Optimizer]]:
-        """The models that an optimizer trains, by name, and the optimizers: gradients of theirs are those of all workers."""
+        """The models that an optimizer trains, by name, and the optimizers: their gradients are
+        averaged over all workers."""
         found = self._beside(state)
         optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
         moved = {
@@ -186,7 +188,8 @@ class Carried:
             self._waits_for = None
 
     def _is_late(self, name: str, thing: Any) -> bool:
-        """Whether it was made once, after the first step began, and goes on from what it was: an average, no copy."""
+        """Whether it was made once, after the first step began, and evolves from its earlier state,
+        like an average rather than a copy."""
         if name not in self._made or name in self._replaced:
             return False
         if isinstance(thing, nn.Module):
@@ -201,7 +204,8 @@ class Carried:
                 _tell_missing(name)
 
     def _built(self, name: str, thing: Any) -> AsBuilt | None:
-        """As it was before the first step, as far as that is known; None: it is no model."""
+        """The model as it was before the first step, as far as is known; None if it is not
+        a model."""
         if not isinstance(thing, nn.Module):
             return None
         return AsBuilt.usual(thing, self._attributes.get(name))
@@ -280,7 +284,8 @@ def _load(
     else:
         thing.load_state_dict(from_plain(plain, aside, device))
     if isinstance(thing, torch.amp.GradScaler):
-        # Its state leaves out which optimizers have moved since its last update; those of a step that is repeated must again.
+        # Its state leaves out which optimizers have stepped since its last update; in a repeated
+        # step they must step again.
         thing._per_optimizer_states.clear()
 
 

@@ -1,8 +1,9 @@
 """``CheckpointManager``: the checkpoints of this package in any training script, without its nodes.
 
-The same files, written in the same way; only the commit differs, since there is no log: a checkpoint exists once its
-manifest does, which rank 0 creates after all ranks have told that their shares are durable. The ranks are those of
-``torch.distributed``, if that is initialised; each holds the whole state, as data parallel ones do, and writes a share.
+The same files, written in the same way; only the commit differs, since there is no log: a
+checkpoint exists once its manifest does, which rank 0 creates after all ranks have reported that
+their shares are durable. The ranks are those of ``torch.distributed``, if that is initialised; each
+holds the whole state, as data parallel ones do, and writes a share.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class CheckpointManager:
 
     Raises:
         StoreError: there is no such kind of store.
-        DistroMLError: ``name`` is not one.
+        DistroMLError: ``name`` is invalid.
     """
 
     def __init__(self, place: str | Path, *, name: str = "script") -> None:
@@ -92,7 +93,8 @@ class CheckpointManager:
         self._rank, self._world_size, self._group = 0, 1, None
         if dist.is_available() and dist.is_initialized():
             self._rank, self._world_size = dist.get_rank(), dist.get_world_size()
-            # A group of its own: what is told in the background must not mix with the script's collectives.
+            # A group of its own: background communication must not mix with the script's
+            # collectives.
             self._group = dist.new_group(backend="gloo")
         (attempt, *_) = self._exchange(str(int(time.time())).encode())
         self._attempt = int(attempt)
@@ -101,7 +103,7 @@ class CheckpointManager:
     def save_async(self, state: dict[str, Any], step: int) -> None:
         """Copy ``state`` and save it in the background; returns once it may be changed again.
 
-        One that is still being saved is waited for first. That it failed is a warning; ``wait`` raises it.
+        A save still in progress is awaited first. If it failed, this only warns; ``wait`` raises.
 
         Args:
             state: dicts, lists and tuples of tensors and plain values, as ``state_dict()`` gives them.
@@ -160,7 +162,8 @@ class CheckpointManager:
         """The state as it was given to ``save_async``, verified, with tensors on the CPU.
 
         Args:
-            step: None: the newest; if that is damaged on any rank's side, a warning, and the one before.
+            step: None: the newest; if that is damaged for any rank, warn and fall back to the one
+                before.
 
         Raises:
             NotFound: there is no such checkpoint.
@@ -229,7 +232,7 @@ class CheckpointManager:
             self._failure = f"rank {self._rank}: the other ranks cannot be told: {error}"
 
     def _commit(self, shards: list[ShardFact]) -> str:
-        """Create the manifest; why not, if not."""
+        """Create the manifest; return the reason if that fails."""
         try:
             checkpoint = write_manifest(
                 self._store,

@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 MAX_GAPS = 4
-"""Memory that a tensor may span, as a multiple of what its elements need, if it is to be laid out like that again."""
+"""Memory that a tensor may span, as a multiple of what its elements need, for its strides to be
+preserved."""
 
 
 def usual_strides(shape: Sequence[int]) -> tuple[int, ...]:

@@ -1,4 +1,5 @@
-"""A model's state as named tensors and plain values: all that ``state_dict`` tells, and what it leaves out."""
+"""A model's state as named tensors and plain values: all that ``state_dict`` returns, and what it
+leaves out."""
 
 from __future__ import annotations
 
@@ -46,7 +47,7 @@ def dump(
 
 
 def contents(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of what ``dump`` told beside tensors that the model has learned, without how it is trained."""
+    """The learned part of the values from ``dump``, without the training settings."""
     return {what: value for what, value in values.items() if what != CHANGED}
 
 

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def plain_names(model: nn.Module) -> Callable[[str], str]:
-    """From a name of one of the model's parts to the same part's in the plain model."""
+    """Map the names of the model's parts to their names in the unwrapped model."""
     wrappers = [
         f"{path}.{PARALLEL}" if path else PARALLEL
         for path, module in model.named_modules()
@@ -54,6 +54,6 @@ def own_names(saved: Iterable[str], own: Collection[str]) -> dict[str, str]:
 
 
 def fitted(saved: Mapping[str, T], own: Collection[str]) -> dict[str, T]:
-    """What was saved by name, by ``own_names``."""
+    """Re-key saved entries with ``own_names``."""
     names = own_names(saved, own)
     return {names[name]: value for name, value in saved.items()}

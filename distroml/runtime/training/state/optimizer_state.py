@@ -216,7 +216,7 @@ def _group(
 
 
 def _strides_beside(parameter: Tensor, slot: Tensor) -> tuple[int, ...]:
-    """How a slot lies in memory unless it is told: like its parameter, if it has its shape."""
+    """A slot's default strides: those of its parameter, if the shapes match."""
     return parameter.stride() if parameter.shape == slot.shape else usual_strides(slot.shape)
 
 
@@ -228,10 +228,10 @@ def _portable(slots: Any) -> Any:
 
 
 def _mend(live: Any, saved: Any) -> Any:
-    """What ``load_state_dict`` made of a state, as it was saved; in place where it can be.
+    """Undo the conversions that ``load_state_dict`` applied to a saved state, in place if possible.
 
-    Torch gives all tensors the parameter's type, which rounds float32 moments of bfloat16 parameters, and takes text for
-    a list. What an optimizer of its own kind has made of its state stays.
+    Torch gives all tensors the parameter's type, which rounds float32 moments of bfloat16
+    parameters, and treats text as a list. A custom optimizer's own conversions are kept.
     """
     if isinstance(live, Tensor) and isinstance(saved, Tensor):
         alike = (live.dtype, live.stride()) == (saved.dtype, saved.stride())

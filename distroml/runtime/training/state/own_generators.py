@@ -90,7 +90,7 @@ def _global_generators() -> list[object]:
 
 
 def _kept_of(one: Any) -> _Kept | None:
-    """How to seed ``one``; None where it is no generator."""
+    """How to seed ``one``; None if it is not a generator."""
     if isinstance(one, torch.Generator):
         torch_state = one.get_state()
         return _Kept(one.manual_seed, lambda: one.set_state(torch_state))
@@ -127,7 +127,7 @@ def _reachable(owners: dict[str, object]) -> Iterator[tuple[str, object]]:
 
 
 def _parts(one: object) -> Iterator[tuple[object, object]]:
-    """What ``one`` holds directly; nothing of what is code, a number, a text or an array."""
+    """The objects that ``one`` holds directly; none for code, numbers, text and arrays."""
     if isinstance(one, _LEAVES):
         return
     if isinstance(one, dict):

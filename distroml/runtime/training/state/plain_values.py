@@ -26,9 +26,9 @@ from distroml.runtime.training.state.tensor_bytes import oddity
 
 _ITEMS, _TENSOR, _ARRAY = "$items", "$tensor", "$array"
 EXACT = "$exact"
-"""A tag for the whole of a value that is among others as they are."""
+"""The tag of an exactly encoded value that is stored among untagged ones."""
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set, bool, tuple)}
-"""Of a ``defaultdict``; others are functions, which cannot be saved."""
+"""The supported factories of a ``defaultdict``; others are functions, which cannot be saved."""
 _DATED = {kind.__name__: kind for kind in (datetime, date, time, timedelta, UUID, Decimal)}
 """Kinds that msgspec writes as text and reads back."""
 MAX_NAME_CHARS = 512
@@ -73,7 +73,8 @@ _TAGS = frozenset((*_UNTAGGED, _ITEMS, _TENSOR, _ARRAY))
 
 
 class Aside:
-    """What was found in values and is none: tensors, each once by a name of its own, and what nobody can save.
+    """Collects what is not a plain value: tensors, each once under a unique name, and objects that
+    cannot be saved.
 
     Args:
         prefix: of all names.
@@ -87,7 +88,7 @@ class Aside:
         self._names: dict[int, str] = {}
 
     def put(self, tensor: Tensor, name: str) -> str:
-        """Take ``tensor``; the name under which it is."""
+        """Add ``tensor`` and return its name."""
         if id(tensor) not in self._names:
             wanted = (self.prefix + name)[:MAX_NAME_CHARS] or "it"
             free, number = wanted, 1
@@ -190,7 +191,7 @@ def untagged(plain: Any) -> Any:
 
 
 def _plain_dict(value: dict[Any, Any], name: str, aside: Aside) -> Any:
-    """As a JSON object where that says all: checkpoints sort its keys."""
+    """Encode a dict as a JSON object if that loses nothing; checkpoints sort the keys."""
     items = [
         (key, to_plain(one, f"{name}/{key}" if name else str(key), aside))
         for key, one in value.items()
@@ -251,7 +252,7 @@ def _dtype(told: Any) -> np.dtype[Any]:
 
 
 def _simpler(value: Any) -> Any:
-    """Of kinds that cannot come back: the builtin one that comes closest; None: there is none."""
+    """The closest builtin value for a type that cannot be restored; None if there is none."""
     if isinstance(value, (tuple, list)):
         return tuple(value) if isinstance(value, tuple) else list(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

@@ -21,7 +21,7 @@ def computing_in(precision: str, device_type: str) -> AbstractContextManager[obj
 
 
 def at_full_precision(device_type: str) -> AbstractContextManager[object]:
-    """A region for what must not be computed in less, such as a backward pass."""
+    """A region for what must not be computed in lower precision, such as a backward pass."""
     if not torch.is_autocast_enabled(device_type):
         return nullcontext()
     return torch.autocast(device_type, enabled=False)

@@ -1,4 +1,4 @@
-"""All random generators of the process, seeded from words that name the moment.
+"""All random generators of the process, seeded from words that identify the position in the run.
 
 The seed of a step is a function of (seed, step, rank), so nothing a generator went through before matters:
 a run that was resumed draws what the undisturbed one would have drawn.

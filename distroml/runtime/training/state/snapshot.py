@@ -65,9 +65,9 @@ class Checkpointer:
         self._newest: int | None = None
         self._committed: int | None = None
         self._told_late = False
-        """Whether it was told that the shard which was begun last takes so long."""
+        """Whether the slowness of the latest shard has been reported."""
         self._begun_step = self._save_request = 0
-        """Those of the shard which was begun last."""
+        """The step and save request of the latest shard."""
 
     def join(self, join: Join) -> None:
         """Save for this rank of this generation from now on; what is under way is finished as it was begun."""
@@ -94,7 +94,7 @@ class Checkpointer:
         return self._writer.busy
 
     def make_room(self, blob: StateBlob) -> None:
-        """Have the memory of a copy of this rank's share ready before the first one is due.
+        """Preallocate the buffer for this rank's share before the first checkpoint is due.
 
         Raises:
             DistroMLError: something in the state cannot be saved: better known now than then.
@@ -105,7 +105,7 @@ class Checkpointer:
         self._writer.make_room(buffer_bytes(share_of(blob, me.rank, me.world_size)))
 
     def save(self, blob: StateBlob, step: int, cursor: DataCursor, save_request: int = 0) -> None:
-        """Copy this rank's share and write it behind training's back.
+        """Copy this rank's share and write it in the background.
 
         ``save_request`` is the newest request for a checkpoint that the ranks have agreed on.
 
@@ -125,7 +125,8 @@ class Checkpointer:
         self._writer.write(me, step, cursor, copies, _frozen(blob) if me.rank == 0 else None)
 
     def leave_out(self, step: int) -> None:
-        """Tell that no rank saves this step because of this one; once until the shard that takes so long is written."""
+        """Report that this step is not saved because this rank is still writing; once per slow
+        shard."""
         me = self._identity
         assert me is not None
         if not self._told_late:
@@ -139,7 +140,8 @@ class Checkpointer:
     def save_last(
         self, blob: StateBlob, step: int, cursor: DataCursor, save_request: int = 0
     ) -> int | None:
-        """Save like ``save`` and wait; the step if this rank's shard of it is durable, else None."""
+        """Save like ``save`` and wait. Returns the step if this rank's shard of it is durable, else
+        None."""
         self._writer.wait()
         self.save(blob, step, cursor, save_request)
         self._writer.wait()

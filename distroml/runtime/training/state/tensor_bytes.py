@@ -54,7 +54,7 @@ def as_stored(name: str, tensor: Tensor) -> Tensor:
     """``tensor`` as a checkpoint can hold it: the same memory, and complex numbers of other sizes as pairs.
 
     Raises:
-        DistroMLError: its elements are not all there, in rows and columns; names it and its kind.
+        DistroMLError: it is not a plain dense tensor; names it and its kind.
     """
     if kind := oddity(tensor):
         raise DistroMLError(
@@ -69,7 +69,7 @@ def as_stored(name: str, tensor: Tensor) -> Tensor:
 
 
 def all_as_stored(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """``as_stored`` for each, and the dtypes of those that are then of another one.
+    """Apply ``as_stored`` to each, and also return the original dtypes of those that it changed.
 
     Raises:
         DistroMLError: as ``as_stored``.
@@ -116,7 +116,7 @@ def buffer_bytes(tensors: dict[str, Tensor]) -> int:
 
 
 def copy_into(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
-    """Copy ``tensors`` into ``buffer`` one after the other; views of where they now are."""
+    """Copy ``tensors`` into ``buffer`` one after the other, and return views of the copies."""
     copies, at = [], 0
     for name, tensor in tensors.items():
         place = buffer[at : at + tensor.nbytes]

@@ -28,8 +28,8 @@ class TrainState:
     module: nn.Module
     """What a train step calls: ``model``, unless the adapter put something around it."""
     scheduler: Any = None
-    """Of learning rates: an ``LRScheduler``, a list, tuple or dict of several, or None. The runtime moves each on once after
-    each step."""
+    """The learning-rate scheduler: an ``LRScheduler``, a list, tuple or dict of several, or None.
+    The runtime steps each once after each step."""
     step: int = 0
     """Steps completed."""
     epoch: int = 0
@@ -38,7 +38,7 @@ class TrainState:
     gradients: dict[str, Tensor] = field(default_factory=dict)
     """Those that no optimizer has used yet, by parameter: the next step adds to them."""
     loss_scale: LossScale | None = None
-    """Where ``precision`` is fp16."""
+    """Set if ``precision`` is fp16."""
     exchanges_after_moving: bool = False
     """Whether a step of this process exchanged gradients after an optimizer had moved parameters."""
     built: Built | None = field(default=None, repr=False, compare=False)
@@ -97,7 +97,8 @@ def schedulers_of(state: TrainState) -> dict[str, LRScheduler]:
 
 
 def by_name(one_or_several: Any) -> dict[str, Any]:
-    """Of a list or tuple each by its place ('0', '1', ...), of a dict by its key; None is nothing."""
+    """Name the items: those of a list or tuple by index ('0', '1', ...), those of a dict by key.
+    None gives none."""
     if one_or_several is None:
         return {}
     if isinstance(one_or_several, Mapping):

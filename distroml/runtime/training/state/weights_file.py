@@ -48,7 +48,7 @@ MAX_CAUSE_CHARS = 300
 
 
 def load_weights(model: nn.Module, file: str) -> int:
-    """Give ``model`` the weights of ``file``; how many tensors these are.
+    """Load the weights of ``file`` into ``model``, and return the number of tensors.
 
     Raises:
         InvalidSpec: the file cannot be read, or has other tensors than the model; names it and them.
@@ -92,10 +92,10 @@ def read_file(path: Path) -> Any:
             }
         with path.open("rb") as file:
             head = file.read(9)
-        if head[8:] == b"{":  # behind the length of its header
+        if head[8:] == b"{":  # after the length of its header
             return safetensors.torch.load_file(path)
         with torch.serialization.safe_globals(HARMLESS):
-            # Only a zip file can be mapped; older ones are none.
+            # Only a zip file can be mapped; the legacy format is not one.
             return torch.load(path, map_location="cpu", weights_only=True, mmap=head[:2] == b"PK")
     except InvalidSpec:
         raise
@@ -105,7 +105,7 @@ def read_file(path: Path) -> Any:
             f"holds more than tensors and plain values, or is damaged: {_what_it_holds(error)}. Save the weights alone, by "
             "torch.save(model.state_dict(), path) or as safetensors",
         ) from None
-    except Exception as error:  # of a damaged file any library may raise anything
+    except Exception as error:  # a damaged file can make any library raise anything
         raise _refused(
             path, f"cannot be read; it may be damaged or cut short ({_first_line(error)})"
         ) from None
@@ -163,7 +163,7 @@ def _differences(weights: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator
         yield f"{name} is only in the file"
     present = {_place(own[name]) for name in weights.keys() & own.keys()}
     for name in sorted(own.keys() - weights.keys()):
-        # Of tied tensors a file may have one alone, and old ones have no counter.
+        # A file may have only one of several tied tensors, and old files lack the batch counter.
         if _place(own[name]) not in present and not name.endswith("num_batches_tracked"):
             yield f"{name} is only in this job's model"
     for name in sorted(weights.keys() & own.keys()):
