@@ -136,7 +136,7 @@ async def damage_blobs(strike: Strike) -> Inflicted:
     scripts = await strike.processes(Role.SCRIPT, 1)
     strike.strikes_now()
     flipped = 0
-    for path in (node.data_dir / BLOBS).rglob("*"):
+    for path in (node.store_dir / BLOBS).rglob("*"):
         with contextlib.suppress(FileNotFoundError):  # it was collected meanwhile
             if is_name(path.name) and (content := path.read_bytes()):
                 with path.open("r+b") as file:

@@ -7,6 +7,7 @@ import hashlib
 import io
 import os
 import time
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -17,6 +18,8 @@ from chaos.scripts.witness import Witness
 
 STEP_S = 0.04
 SAVE_EVERY = 25
+PEER_TIMEOUT = timedelta(seconds=30)
+"""The product waits longer after each hang of a script; this keeps the way back within its limit."""
 
 
 def with_ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> int:
@@ -28,7 +31,7 @@ def with_ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: in
         weights, moments = torch.load(io.BytesIO(bytes.fromhex(state)))
         model.load_state_dict(weights)
         optimizer.load_state_dict(moments)
-    dist.init_process_group("gloo")
+    dist.init_process_group("gloo", timeout=PEER_TIMEOUT)
     rank, parallel = int(os.environ["RANK"]), torch.nn.parallel.DistributedDataParallel(model)
     for step in range(done + 1, steps + 1):
         _step(parallel, optimizer, step, rank)
