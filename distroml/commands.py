@@ -44,14 +44,16 @@ class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
 
 
 class SetNodeStatus(Command, frozen=True, gc=False, kw_only=True):
-    """The coordinator, the node itself on SIGTERM, or a client that drains it says what becomes of a node."""
+    """Change a node's status. Proposed by the coordinator, by the node on SIGTERM, or by a client
+    that drains it."""
 
     name: str
     incarnation: int
     status: NodeStatus
     reason: str
     drained: bool | None = None
-    """What a client asks for. A node that is gone is drained, or no longer, without being there again; None: as before."""
+    """A client's drain or undrain request; None: unchanged. It does not revive a node that
+    is gone."""
 
 
 class Write(Command, frozen=True, gc=False, kw_only=True):
@@ -75,7 +77,8 @@ class CancelJob(Write, frozen=True, gc=False, kw_only=True):
     job_id: str
     reason: str
     if_active: bool = False
-    """A job that has ended otherwise is left as it is and that is the outcome, which the key keeps, not a conflict."""
+    """If the job has already ended otherwise, leave it and succeed instead of conflicting; the key
+    records that outcome."""
 
 
 class StopJob(Write, frozen=True, gc=False, kw_only=True):
@@ -183,9 +186,9 @@ class MarkStepped(Command, frozen=True, gc=False, kw_only=True):
     job_id: str
     generation: int
     stepped_at: float
-    """When the last one had."""
+    """When the last rank completed it."""
     resume_step: int | None = None
-    """Steps that were done when they began, where that showed only now."""
+    """Steps that were done when they began, if that became known only now."""
 
 
 class PlaceSpares(Command, frozen=True, gc=False, kw_only=True):
@@ -204,7 +207,8 @@ class RequestCheckpoint(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RetireCheckpoints(Command, frozen=True, gc=False, kw_only=True):
-    """Checkpoints that the retention of the spec does not keep. What must not go stays, whatever is said here."""
+    """Retire checkpoints that the spec's retention policy does not keep. Indispensable ones stay
+    regardless."""
 
     job_id: str
     steps: tuple[int, ...]
@@ -334,7 +338,8 @@ _decoder = msgspec.msgpack.Decoder(Entry)
 
 
 def first_entry(level: int, at: float) -> bytes | None:
-    """What a new cluster begins with where all its voters know ``level``: none of them is to be upgraded."""
+    """The first entry of a new cluster whose voters all support ``level``, so that no upgrade is
+    needed."""
     if level <= levels.FIRST:
         return None
     return encode_entry(Entry("", 0, 0, 0, at, RaiseLevel(level=min(level, levels.NEWEST))))

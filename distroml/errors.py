@@ -34,8 +34,8 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 UNDECODABLE = (ValueError, RecursionError)
-"""What msgspec raises for bytes of strangers: its DecodeError and a UnicodeDecodeError are ValueErrors, and deep
-nesting under a field that is skipped exhausts the stack."""
+"""What msgspec raises for invalid untrusted bytes: its DecodeError and a UnicodeDecodeError are
+ValueErrors, and deep nesting under a field that is skipped exhausts the stack."""
 
 
 class DistroMLError(Exception):

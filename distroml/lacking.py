@@ -8,7 +8,7 @@ FOR_TRAINING: Final = frozenset({"numpy", "safetensors", "torch"})
 
 
 def advice(error: BaseException) -> str:
-    """Which of them an import did not find, and how to get it; empty where the error is another one."""
+    """Which package an import missed, and how to install it; empty for any other error."""
     if isinstance(error, ModuleNotFoundError) and error.name in FOR_TRAINING:
         return f"{error.name} is not installed: pip install distroml"
     return ""

@@ -134,9 +134,9 @@ class _Launcher(NamedTuple):
     name: str
     options: Mapping[str, _Option]
     local_rank_option: str = ""
-    """By which it tells a script its local rank."""
+    """The option by which it passes a script its local rank."""
     takes_all_devices: bool = False
-    """Where it is given no number of ranks."""
+    """Whether it uses all devices if no number of ranks is given."""
 
 
 _LAUNCHERS: Final = {
@@ -263,7 +263,8 @@ def _parse(launcher: _Launcher, arguments: list[str]) -> tuple[dict[str, str], l
 
 
 def _whole_name(launcher: _Launcher, typed: str) -> str:
-    """Launchers take ``_`` for ``-``, and the beginning of a name where no other begins so."""
+    """Resolve an option's full name. Launchers accept ``_`` for ``-``, and any unambiguous
+    prefix."""
     name = typed.replace("_", "-")
     if name in launcher.options:
         return name

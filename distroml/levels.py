@@ -1,8 +1,9 @@
-"""What each level of a cluster brought, and what may be said to nodes that know less.
+"""What each cluster level introduced, and what may be sent to nodes of a lower level.
 
-A cluster works at one **level**, which is part of its replicated state. It is the newest that *all* of its nodes know, and
-is raised once, by ``distroml upgrade finish``, after the last of them was upgraded. Until then whatever is newer is neither
-proposed nor written, so that nodes of both versions read the same log and make the same state of it.
+A cluster works at one **level**, which is part of its replicated state. It is the newest that *all*
+of its nodes know, and is raised once, by ``distroml upgrade finish``, after the last of them was
+upgraded. Until then whatever is newer is neither proposed nor written, so that nodes of both
+versions read the same log and derive the same state from it.
 
 Pure. ``CONTRIBUTING.md`` says how to add something here.
 """
@@ -81,8 +82,9 @@ _T = TypeVar("_T")
 def as_of(level: int, value: _T) -> _T:
     """``value`` without the fields that are newer than ``level``. To be encoded, not to be used: they are UNSET.
 
-    What an entry or a state has in them must be their default. Which fields are written depends on nothing but the
-    level, so equal values give equal bytes on nodes of all versions (``omit_defaults`` looks at identity, not equality).
+    Those fields must have their default values. Which fields are written depends on nothing but the
+    level, so equal values give equal bytes on nodes of all versions (``omit_defaults`` looks at
+    identity, not equality).
     """
     return value if level >= NEWEST else cast(_T, _cut(value, level))
 
@@ -93,9 +95,10 @@ def beyond(level: int, spec: JobSpec) -> str | None:
 
 
 def sparing(spec: JobSpec) -> JobSpec:
-    """The specification for encoding as the oldest version would write it that knows all that it sets.
+    """The specification, to be encoded as by the oldest version that knows all the fields it sets.
 
-    So its bytes stay the same when newer versions have more fields, and older ones read it wherever they can do it.
+    So its bytes stay the same when newer versions have more fields, and older ones read it whenever
+    they can run it.
     """
     return as_of(next(one for one in range(FIRST, NEWEST + 1) if beyond(one, spec) is None), spec)
 
@@ -158,7 +161,7 @@ def _cut(value: Any, level: int) -> Any:
 
 @functools.cache
 def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
-    """What leaves all that is newer than a level out of a struct; None where there is nothing to leave out.
+    """A function that strips a struct's fields that are newer than a level; None if there are none.
 
     Made once, since a snapshot is taken within a turn of the event loop, and has thousands of jobs.
     """

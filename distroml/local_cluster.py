@@ -30,7 +30,7 @@ POLL_S = 0.05
 LOG_TAIL_LINES = 40
 NODE_MODULE = "distroml.node"
 _PORTS = range(20_000, 32_000)
-"""Under the range from which kernels take ports of outgoing connections."""
+"""Below the kernel's ephemeral port range."""
 
 
 class LocalNode:

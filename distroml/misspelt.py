@@ -16,7 +16,8 @@ from msgspec import Struct
 MAX_SHOWN = 100
 """Characters of such a name that an error repeats."""
 _LIKENESS = 0.75
-"""Of 1. Words of one ending, such as precision and compression, have less."""
+"""Minimum similarity, out of 1. Words that only share an ending, such as precision and compression,
+score less."""
 _LIKENESS_ELSEWHERE = 0.8
 _ALSO_CALLED = {"learningrate": "lr", "maxsteps": "steps", "batch": "batchsize"}
 """What other programs call a field, in one word."""
@@ -24,7 +25,7 @@ _UNKNOWN = re.compile(r"unknown field `(.*?)`", re.DOTALL)
 
 
 def unknown_field(text: str) -> str | None:
-    """The name that msgspec's sentence says no Struct has; None where it says something else."""
+    """The unknown field that a msgspec error names; None for any other error."""
     found = _UNKNOWN.search(text)
     return found[1][:MAX_SHOWN] if found else None
 
@@ -33,7 +34,8 @@ def meant(name: str, known: Iterable[str]) -> str:
     """`` (perhaps max_restarts was meant)``; nothing where nothing comes close.
 
     Args:
-        known: names or dotted paths; of equally close ones the first counts, of others one beside ``name`` before the rest.
+        known: names or dotted paths. The first wins a tie; among inexact matches, siblings of
+            ``name`` are preferred.
     """
     parent, _, leaf = name.rpartition(".")
     leaf = _ALSO_CALLED.get(_plain(leaf), _plain(leaf))

@@ -36,9 +36,10 @@ class JobStatus(StrEnum):
 
 
 ENDURANCE_S = 300.0
-"""A generation of a script that ran for so long has made progress."""
+"""A generation of a script that ran for this long has made progress."""
 MAX_ENDURED_RESTARTS = 50
-"""After so many restarts that no longer counts: the script may fail at the same place each time."""
+"""After this many restarts that no longer counts: the script may fail at the same place
+each time."""
 STOPPED = "STOPPED"
 """How a job ended that was stopped on request; its status is CANCELLED."""
 
@@ -65,7 +66,7 @@ ACTIVE = frozenset(TRANSITIONS) - TERMINAL
 ASSIGNED = frozenset({_S.STARTING, _S.RUNNING, _S.CHECKPOINTING, _S.STOPPING})
 """States in which the current generation's members should have workers."""
 WAITING = ACTIVE - ASSIGNED
-"""States in which a job waits for slots, or for what else must be before its next generation."""
+"""States in which a job waits for slots, or for another precondition of its next generation."""
 LIMITABLE = (ASSIGNED | {_S.RECOVERING}) - {_S.STOPPING}
 """States in which a run may find that its time is over."""
 
@@ -97,7 +98,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     registered_at: float = 0.0
     changed_at: float = 0.0
     drained: bool = False
-    """It is to have no ranks, whatever becomes of it: asked for, and not taken back since."""
+    """A drain was requested and not undone, so the node gets no ranks, whatever its status."""
     workers_since: int = 0
     """The incarnation whose agent spawned the workers that run there; 0: this one."""
 
@@ -158,7 +159,8 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     resume_step: int = 0
     """Steps done when it starts, as far as the coordinator knew; the ranks go on from the furthest among them."""
     checkpoint_step: int | None = None
-    """The committed checkpoint that the ranks read where none of them has a state as new; None: from scratch."""
+    """The committed checkpoint that the ranks read if none of them has a state at least as new;
+    None: from scratch."""
     spares: tuple[Member, ...] = ()
     """Slots with a prepared process that has no rank yet; their ranks follow those of the members."""
     joining: tuple[int, ...] = ()
@@ -205,9 +207,9 @@ BLAMELESS = frozenset(
         FailureKind.STATE_GONE,
     }
 )
-"""Ends of a generation that say nothing about the user's code and do not count as restarts; there are finitely
-many of them: each is planned, takes a checkpoint out of use, comes in the time that runs wait before they do that, or
-follows the end of a process that had trained."""
+"""Ends of a generation that say nothing about the user's code and do not count as restarts; there
+are finitely many of them: each is planned, takes a checkpoint out of use, falls within the bounded
+wait before that, or follows the end of a process that had trained."""
 
 
 class Cause(Struct, frozen=True, gc=False, kw_only=True):
@@ -221,13 +223,14 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     signal: str | None = None
     error: str | None = None
     step: int | None = None
-    """Steps that the rank had completed when it told of an error."""
+    """Steps that the rank had completed when it reported an error."""
     traceback: str | None = None
     last_lines: tuple[str, ...] = ()
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
-    """A process that is why a generation failed: its name, which no other ever has, since ranks are renumbered."""
+    """A process that caused a generation to fail, identified by its unique name because ranks are
+    renumbered."""
 
     node: str
     worker: int
@@ -278,8 +281,9 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     def phases(self) -> dict[str, tuple[float, float]]:
         """Begin and end (Unix seconds) of each phase that is over, in order.
 
-        A phase lasts from the end of the one before to its mark. Marks are from clocks of different nodes, and
-        survivors may be out before the next generation is formed: what was over already took no time.
+        A phase lasts from the end of the one before to its mark. Marks are from clocks of different
+        nodes, and survivors may be out before the next generation is formed: a phase that was
+        already over has zero length.
         """
         marks = {
             "detect": self.decided_at,
@@ -335,9 +339,9 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     sharded: tuple[str, ...] = ()
     """Checkpoint directories that count only once every node has its files of them."""
     newest: tuple[str, ...] = ()
-    """Of each series of checkpoint directories, the last one that was written there."""
+    """The last directory that was written there in each checkpoint series."""
     deleted: tuple[str, ...] = ()
-    """Checkpoint directories that are in the tree only for the case that no newer one is whole."""
+    """Checkpoint directories that are in the tree only in case no newer one is whole."""
     logs: tuple[str, ...] = ()
     """Files that are appended to, although their names do not say so."""
 
@@ -396,7 +400,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     result: Result | None = None
     stop_requested: bool = False
     stopped: bool = False
-    """That request has ended it; nobody cancelled it meanwhile."""
+    """The stop request ended it, rather than a later cancellation."""
     limited: bool = False
     """Its time limit has passed: its ranks save their state at the next step boundary and end."""
     initial: Checkpoint | None = None
@@ -408,7 +412,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     committed_step: int = -1
     """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
     committed_generation: int = 0
-    """Its generation. What that or an earlier one left behind that step may have been deleted."""
+    """That checkpoint's generation. Files below that step from it or an earlier generation may have
+    been deleted."""
     removed: tuple[str, ...] = ()
     """Directories of checkpoints that were removed by request; their files go as soon as they can."""
     imported: bool = False
@@ -429,13 +434,13 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def generation_numbers(self) -> tuple[int, ...]:
-        """The newest generation, and the one that it is to relieve."""
+        """The newest generation, and the one that it replaces."""
         both = (self.generation, self.outgoing)
         return tuple(one.number for one in both if one is not None)
 
     @property
     def failures(self) -> int:
-        """How many incidents it has had, those included that are not kept any more."""
+        """How many incidents it has had, including those no longer kept."""
         return self.incidents[-1].number if self.incidents else 0
 
     @property
@@ -467,7 +472,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
 
     def is_to_blame(self, node: str, worker: int) -> bool:
-        """Whether a process is why a generation failed."""
+        """Whether a process caused a generation to fail."""
         culprit = Culprit(node, worker)
         return any(culprit in incident.culprits for incident in self.incidents)
 
@@ -490,10 +495,10 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return max(good, key=lambda c: c.step, default=None)
 
     def passed_by(self, generation: int) -> int:
-        """The step behind which nothing of ``generation`` is committed any more; -1: there is none.
+        """The step below which ``generation`` can no longer commit; -1 if there is none.
 
-        What lies behind and is not listed is garbage: its files may be gone. That the newest one turns out to be corrupt, and is
-        not even listed any more, does not bring them back.
+        Unlisted checkpoints below it are garbage, and their files may be gone. That stays true even
+        if the newest checkpoint proves corrupt and is no longer listed.
         """
         newest = self.newest_checkpoint()
         passed = newest.step if newest is not None else -1
@@ -506,7 +511,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return self.newest_checkpoint() or self.initial
 
     def source_of(self, generation: Generation) -> Checkpoint | None:
-        """The checkpoint that a generation reads where none of its ranks has a state as new."""
+        """The checkpoint that a generation reads if none of its ranks has a state at least
+        as new."""
         if generation.from_initial:
             return self.initial
         wanted = generation.checkpoint_step

@@ -1,4 +1,4 @@
-"""Text that others wrote, such as errors of users' code, without what would steer the terminal that shows it."""
+"""Strips terminal control characters from untrusted text, such as errors from users' code."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 _CONTROLS = r"\x00-\x08\x0a-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff"
 _DIRECTIONS = r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"
-"""Change the order in which what stands around them is shown."""
+"""Bidirectional controls, which reorder the surrounding text."""
 _HIDDEN = r"\u206a-\u206f\ufff9-\ufffb\U000e0000-\U000e007f"
 STEERS: Final = re.compile(f"[{_CONTROLS}{_DIRECTIONS}{_HIDDEN}]")
 """One character that a terminal obeys; line ends are among them."""
@@ -15,5 +15,5 @@ _LINE_BREAKS = re.compile(r"[ \t]*[\r\n\u2028\u2029]+[ \t]*")
 
 
 def printable(text: object) -> str:
-    """``text`` on one line, with a replacement for each character that would steer a terminal."""
+    """``text`` on one line, with a replacement for each character that would control a terminal."""
     return STEERS.sub("\ufffd", _LINE_BREAKS.sub(" ", str(text).strip("\r\n")))

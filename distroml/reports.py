@@ -50,13 +50,14 @@ class ShardFact(Struct, frozen=True, gc=False, kw_only=True):
     """Name within the checkpoint's directory."""
     size_bytes: int
     sha256: str
-    """Of its header, which has the hashes of all that follows (``checkpoint.shard_file``)."""
+    """SHA-256 of its header, which has the hashes of all that follows
+    (``checkpoint.shard_file``)."""
     save_request: int = 0
     """The newest request for a checkpoint that the ranks had agreed on by then."""
 
 
 class WorkerFailure(Struct, frozen=True, gc=False, kw_only=True):
-    """An error that a worker told of before it ended."""
+    """An error that a worker reported before it ended."""
 
     kind: FailureKind
     error: str
@@ -72,11 +73,11 @@ CHECKPOINT_ERRORS: dict[FailureKind, type[StoreError]] = {
     FailureKind.CORRUPT_CHECKPOINT: CorruptCheckpoint,
     FailureKind.CHECKPOINT_AWAY: CheckpointAway,
 }
-"""Errors that say of a checkpoint that this rank cannot begin with it."""
+"""Errors that mean that this rank cannot start from a checkpoint."""
 
 
 def kind_of(error: BaseException) -> FailureKind:
-    """Which signal an error of a worker, or of its agent on its behalf, is."""
+    """Classify an error of a worker, or of its agent on its behalf."""
     kinds = (kind for kind, raised in CHECKPOINT_ERRORS.items() if isinstance(error, raised))
     return next(kinds, FailureKind.ERROR)
 
@@ -107,7 +108,7 @@ class StepTiming(Struct, frozen=True, gc=False, kw_only=True):
     compute_s: float
     """Forward, backward, optimizer."""
     communication_s: float
-    """In collectives, less what others were late."""
+    """In collectives, excluding the wait for late ranks."""
     idle_s: float
     """Waiting for slower ranks, checkpoints' copies and evaluation aside."""
     slowest_s: float = 0.0
@@ -136,13 +137,13 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
     """How a script ended before it had done its work. Its worker lives on, and can start it again."""
 
     exit_code: int
-    """As of ``subprocess``: negative for a signal."""
+    """As in ``subprocess``: negative for a signal."""
     at: float
     error: str = ""
     """Last line of its traceback; empty where it left none."""
     traceback: str = ""
     last_line: str = ""
-    """What it printed last, where it chose its exit code."""
+    """What it printed last, if it chose its exit code."""
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):
@@ -152,7 +153,7 @@ class Standby(Struct, frozen=True, gc=False, kw_only=True):
     ready: bool
     """False while it still imports."""
     memory_bytes: int = 0
-    """What it alone holds."""
+    """Its private memory."""
 
 
 class Former(Struct, frozen=True, gc=False, kw_only=True):
@@ -192,7 +193,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     failure: WorkerFailure | None = None
     outcome: WorkerOutcome | None = None
     exit_code: int | None = None
-    """As of ``subprocess``: negative for a signal."""
+    """As in ``subprocess``: negative for a signal."""
     last_lines: tuple[str, ...] = ()
     started_at: float = 0.0
     marks: Marks = Marks()
@@ -210,7 +211,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     evaluating: bool = False
     """It evaluates between two steps, which may take far longer than a step."""
     silent_s: float = 0.0
-    """Since when its control thread has said nothing."""
+    """How long its control thread has been silent."""
     stopped_s: float = 0.0
     """For how long its process has been stopped (SIGSTOP, a debugger), as its agent sees it."""
     ended_at: float | None = None
@@ -223,7 +224,8 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     standby: Standby | None = None
 
     def former_of(self, generation: int | None) -> Former | None:
-        """What is still to be known of what it saved in ``generation``, once it has left that by a planned change."""
+        """The record of what it saved in ``generation``, to keep after it leaves that by a planned
+        change."""
         if self.generation != generation:
             known = self.former
             return known if known is not None and known.generation == generation else None
@@ -240,19 +242,21 @@ ALL_NODES = "*"
 
 
 class Reach(Struct, frozen=True, gc=False, kw_only=True):
-    """Whether ranks of a node and those of others could connect, as their agents have tried before there are any.
+    """Whether a node's ranks could connect with those of others, as probed in advance by the
+    agents.
 
-    The defaults are what a node says that does not try it: it has no slots, no others, or an earlier version.
+    The defaults describe a node that does not probe: it has no slots, no peers, or an older
+    version.
     """
 
     doors: tuple[str, ...] = ()
     """``host:port`` of listeners at the addresses that its ranks could use."""
     word: str = ""
-    """What lets others in there: it proves to both ends whom they have reached."""
+    """The token that probes must present; it proves to both ends whom they have reached."""
     host: str = ""
     """Where its ranks listen for others; empty: as its settings say."""
     settled: bool = True
-    """False until it has tried those that it has links with: it gets no ranks before."""
+    """False until it has probed its linked peers; it gets no ranks until then."""
     apart: tuple[str, ...] = ()
     """Nodes with whose ranks its own cannot be connected; ``ALL_NODES``: with nobody's."""
 
@@ -271,23 +275,25 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     ready: bool = True
     """False while the warm forkserver is not up."""
     unfit: str = ""
-    """Why no worker can be started there, such as a package that is missing; empty while nothing speaks against it."""
+    """Why no worker can be started there, such as a package that is missing; empty if no problem is
+    known."""
     workers_since: int = 0
     """The incarnation whose agent spawned workers that still run; 0: they are its own, or none."""
     memory_bytes: int = 0
-    """In use of what the node may use, by whomever."""
+    """How much of the node's allowed memory is in use, by any process."""
     cpu_percent: float = 0.0
-    """Of the processor time that the node may use; 100 is all of it."""
+    """Used share of the processor time that the node may use; 100 is all of it."""
     memory_limit_bytes: int = 0
-    """What the node may use; 0 from one that did not tell it yet."""
+    """The memory that the node may use; 0 from an older node."""
     cpus: float = 0.0
-    """Processors' worth of time that the node may use; 0 from one that did not tell it yet."""
+    """The CPU time that the node may use, in processors; 0 from an older node."""
     version: str = ""
-    """Of the program; empty from one that did not tell it yet."""
+    """The program's version; empty from an older node."""
     worker_protocol: int = 1
-    """Version of its workers (``control.protocol``); the first one did not tell it."""
+    """Version of its workers (``control.protocol``); the first one did not report it."""
     level: int = levels.FIRST
     """The newest level that the program knows."""
     state_digest: tuple[int, str] = (0, "")
-    """Of its replicated state after an entry of the log that all nodes choose alike (``consensus.comparison``)."""
+    """Log index and digest of its replicated state after an entry of the log that all nodes choose
+    alike (``consensus.comparison``)."""
     reach: Reach = Reach()

@@ -42,7 +42,7 @@ Name = Annotated[
     ),
 ]
 MAX_COMMAND_CHARACTERS = 16_384
-"""Of a script's command line."""
+"""Length limit of a script's command line."""
 MAX_PATH_CHARACTERS = 4096
 MAX_PATTERNS = 64
 MAX_VARIABLES = 256

@@ -1,4 +1,5 @@
-"""What is told of a job specification that cannot be read: the field, the value, and what people probably did."""
+"""Error messages for a job specification that cannot be read: the field, the value, and what people
+probably did."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ _SOME_OPTION = "[...]"
 
 
 def wrong_syntax(error: Exception, body: bytes) -> InvalidSpec:
-    """For what is no JSON, which msgspec says with the number of a byte."""
+    """The error for invalid JSON, which msgspec locates only by byte offset."""
     text, reason = "", str(error)
     try:
         text = decode(body)
@@ -74,7 +75,8 @@ def plain_document(body: bytes) -> Any:
 
 
 def _wrong_option(document: Any, parent: str) -> str:
-    """The dotted path of the option that msgspec does not name; that of all where none is found."""
+    """The dotted path of the option that msgspec does not name; that of its parent if none is
+    found."""
     options = document.get(parent) if isinstance(document, dict) else None
     for name, value in options.items() if isinstance(options, dict) else ():
         if not isinstance(value, str | int | float) or len(str(value)) > MAX_OPTION_CHARACTERS:

@@ -36,7 +36,7 @@ _PARTS: Final = frozenset(
 
 
 def command_of(text: str, field: str = "script") -> list[str]:
-    """The words of a command line, as a shell would part them.
+    """The words of a command line, as a shell would split them.
 
     Raises:
         InvalidSpec: a quote is not closed, or it needs a shell.
@@ -58,7 +58,7 @@ def command_of(text: str, field: str = "script") -> list[str]:
 
 
 def check_script(spec: JobSpec) -> None:
-    """Check the fields that are about scripts, and for a script that no field is set that it would not heed.
+    """Check the script fields and, for a script job, that no field is set that it would ignore.
 
     Raises:
         InvalidSpec: names the first field that is wrong.
@@ -114,7 +114,7 @@ def _unheeded(path: str) -> str:
 
 
 def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:
-    """Dotted paths of the fields that are not as by default."""
+    """Dotted paths of the fields that differ from their defaults."""
     for field in msgspec.structs.fields(type(value)):
         given, usual = getattr(value, field.name), getattr(default, field.name)
         path = f"{parent}{field.name}"

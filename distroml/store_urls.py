@@ -43,14 +43,14 @@ class StoreUrl(Struct, frozen=True):
     scheme: str
     """``local``, ``file``, ``s3``, ``gs`` or ``az``."""
     place: str = ""
-    """Directory, bucket or container; of ``local`` empty."""
+    """Directory, bucket or container; empty for ``local``."""
     prefix: str = ""
     """What all keys begin with, without slashes around it."""
     options: dict[str, str] = {}
 
 
 class StoreSettings(Struct, frozen=True, kw_only=True):
-    """What a node says of stores beyond their URLs; paths and names, no secrets."""
+    """A node's settings for stores, beyond their URLs; paths and names, no secrets."""
 
     s3_endpoint: str = ""
     s3_region: str = ""
@@ -62,7 +62,8 @@ def parse_store(name: str, field: str) -> StoreUrl:
     """The store that ``name`` means; touches nothing.
 
     Raises:
-        InvalidSpec: it is none; says what is wrong without repeating it, and names ``field``.
+        InvalidSpec: it is not a valid store name; says what is wrong without repeating it, and
+            names ``field``.
     """
     if name == LOCAL:
         return StoreUrl(LOCAL)

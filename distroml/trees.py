@@ -18,9 +18,9 @@ from distroml.errors import UNDECODABLE, InvalidTree
 FORMAT = 1
 MAX_ENTRIES = 100_000
 MAX_TREE_BYTES = 32 * 1024**2
-"""Of an encoded tree."""
+"""Size limit of an encoded tree."""
 MAX_CODE_BYTES = 512 * 1024**2
-"""Of all files of shipped code together."""
+"""Limit on the total size of shipped code."""
 MAX_PATH_BYTES = 3072
 """Linux takes 4096, of which the directory that a tree is unpacked in needs some."""
 MAX_PART_BYTES = 255
@@ -45,7 +45,7 @@ class Entry(
     link: str = ""
     """Where a symbolic link points."""
     modified_ns: int = 0
-    """Of what a script wrote, since scripts take the newest file by that; 0 in code."""
+    """Kept for a script's files, since scripts pick the newest file by it; 0 in code."""
 
 
 class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):

@@ -99,7 +99,8 @@ class HttpServer:
         return str(address[0]), int(address[1])
 
     async def stop(self) -> None:
-        """Stop listening, end streams with 1001, let requests in work finish for a bounded time."""
+        """Stop listening, end streams with 1001, let requests in progress finish for a bounded
+        time."""
         self._closing.set()
         if self._runner is not None:
             await self._runner.cleanup()
@@ -145,9 +146,10 @@ class HttpServer:
         return handle
 
     async def _catch_up(self, request: web.Request, query: Read) -> None:
-        """Apply what the read is to see: all that was acknowledged before, where it asks for that.
+        """Catch up with all acknowledged writes, if the read asks for that.
 
-        So is a job that is not known here: it may have been submitted at another node a moment ago.
+        The same is done for an unknown job: it may have been submitted at another node a moment
+        ago.
         """
         services, job_id = self._services, request.match_info.get("job_id")
         if query.consistency == "linearizable":
@@ -194,7 +196,7 @@ def sign(request: web.BaseRequest, response: web.StreamResponse, services: Servi
     response.headers.setdefault("X-Content-Type-Options", "nosniff")
     response.headers.setdefault("Cache-Control", "no-store")
     if response.content_length is None:
-        # It is sent as it comes about. nginx would collect some KiB first, unless it is told otherwise.
+        # The response is streamed. nginx would buffer some KiB first, unless it is told otherwise.
         response.headers.setdefault("X-Accel-Buffering", "no")
 
 

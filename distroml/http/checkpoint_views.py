@@ -152,7 +152,7 @@ class ImportView(Struct, frozen=True, kw_only=True):
 
 
 def diverged_metrics(job: Job, series: Series) -> dict[int, str]:
-    """By step, what the metric of a checkpoint was that the log has none of: a value that is no number is left out there.
+    """By step, the non-finite metric values of checkpoints, which the log does not record.
 
     Args:
         series: that metric, as the job's history has it.

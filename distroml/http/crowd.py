@@ -1,4 +1,4 @@
-"""More connections than a node serves: how many that is, and what the others are told."""
+"""The connection limit of a node, and the response to connections beyond it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from distroml.http.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, new_req
 
 
 def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
-    """The settings for a process that may have so many files open.
+    """The settings for a process that may have this many files open.
 
-    Half of them are for all else that a node does. Connections that are one too many exist for a moment as well, some times
-    as many as are accepted at once.
+    Half of them are reserved for the node's other work. Excess connections also exist briefly, up
+    to a few times the number that is accepted at once.
     """
     return replace(
         settings,
@@ -24,7 +24,7 @@ def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
 
 
 def refusal(most: int) -> bytes:
-    """A whole HTTP response for a connection that is one too many, whatever it was to ask."""
+    """A complete HTTP response for a connection over the limit, whatever its request."""
     problem = Problem(
         type=f"/problems/{Unavailable.slug}",
         title=Unavailable.title,

@@ -30,7 +30,7 @@ def decode_cursor(text: str, job_id: str) -> Cursor:
     """Read a cursor back.
 
     Raises:
-        InvalidRequest: it is none, or another job's.
+        InvalidRequest: it is invalid, or another job's.
     """
     try:
         if len(text) > MAX_CURSOR_CHARACTERS:

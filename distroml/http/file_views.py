@@ -11,7 +11,7 @@ from distroml.http.views import Timestamp, timestamp
 from distroml.trees import Entry, Tree
 
 MAX_LINKS = 40
-"""Followed in one path, as by Linux."""
+"""Most links followed in one path, as in Linux."""
 
 
 class JobFile(Struct, frozen=True, kw_only=True):
@@ -37,7 +37,7 @@ class JobFileList(Struct, frozen=True, kw_only=True):
 
 
 def file_list(job_id: str, tree: Tree, *, path: str, after: str, limit: int) -> JobFileList:
-    """What is at or below ``path``, from behind the path ``after``."""
+    """What is at or below ``path``, starting after the path ``after``."""
     found = _below(tree, "/".join(_parts(path)))
     rest = [entry for entry in found if entry.path > after]
     return JobFileList(

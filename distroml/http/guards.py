@@ -48,7 +48,7 @@ def check_origin(request: web.Request, settings: HttpSettings, nodes: Iterable[N
     origin = request.headers.get("Origin")
     site = request.headers.get("Sec-Fetch-Site", "none")
     if site == "same-origin":
-        return  # the browser's own word, which no page can write; a proxy may have put another Host in
+        return  # set by the browser and unforgeable; a proxy may have rewritten Host
     if origin is not None and not _same(origin, host):
         raise web.HTTPForbidden(
             text=f"Origin '{origin[:200]}' is not '{host[:200]}'; only a node's own pages may do this. A proxy "
@@ -72,7 +72,7 @@ def _is_ours(name: str, settings: HttpSettings, nodes: Iterable[Node]) -> bool:
 
 
 def _host_of(url: str) -> str | None:
-    """The host in what a node gave as its URL; nodes of earlier versions did not look at what it is."""
+    """The host in what a node gave as its URL; nodes of earlier versions did not validate it."""
     try:
         return urlsplit(url).hostname
     except ValueError:

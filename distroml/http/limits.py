@@ -63,7 +63,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     write_timeout_s: float = 10.0
     """How long a write waits for the log before the answer is 503 or 504."""
     requests_max: int = 256
-    """Requests in work at once, streams and probes apart."""
+    """Limit on concurrent requests, excluding streams and probes."""
     streams_max: int = 256
     """Open WebSocket and SSE streams."""
     connections_max: int = 2048
@@ -82,7 +82,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The query parameters of a route, one field each; base of those and itself: none allowed."""
+    """The query parameters of a route, one field each. This base class allows none."""
 
 
 class Read(Query, frozen=True, kw_only=True):
@@ -98,7 +98,7 @@ class Read(Query, frozen=True, kw_only=True):
 
 
 class Gate:
-    """Counts what is going on and refuses what would be too much; never queues."""
+    """A concurrency limit that refuses the excess; never queues."""
 
     def __init__(self, what: str, most: int) -> None:
         self._what = what
@@ -214,8 +214,8 @@ def idempotency_key(request: web.Request) -> str | None:
 async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
     """The whole JSON body, still encoded; in UTF-8, however the file that it comes from was saved.
 
-    A missing Content-Type counts as JSON, and so does what clients name where nobody named one; any other media type,
-    charset or content coding is refused. Of a body that is not there the type does not matter.
+    A missing Content-Type counts as JSON, and so does the type that clients send by default; any
+    other media type, charset or content coding is refused. The type of an empty body is ignored.
 
     Raises:
         UnsupportedMedia, BodyTooLarge, InvalidRequest: see there.
@@ -304,7 +304,7 @@ def _plain(body: bytes) -> bytes:
             raise InvalidSpec(f"The body: {error}.", field=error.field) from None
         return body
     except UNDECODABLE:
-        pass  # who reads it as what it should be says what is wrong
+        pass  # the typed decoder reports the error later
     return text.encode() or body
 
 

@@ -37,7 +37,7 @@ from distroml.model import Event, Job
 BATCH_RECORDS = 500
 """Records read from history at a time; bounds what one stream holds in memory."""
 MESSAGES_PER_TURN = 32
-"""Made and sent at once before others get their turn: a socket that takes all never makes the sender wait."""
+"""Messages sent before yielding to the event loop: a fast socket never makes the sender wait."""
 END_SETTLE_S = 1.0
 """A finished job's stream ends when history was quiet for this long: the last batches travel by peer link."""
 END_SETTLE_MOST_S = 5.0
@@ -197,8 +197,8 @@ class Reader:
     ) -> Reader:
         """A reader from ``cursor``; None: the present state and all records kept; ``now``: the state and new ones.
 
-        A reader from now is told the state whatever its types: it has to know where that is, or it would miss what
-        comes before it goes on at another node.
+        A reader from ``now`` always gets the state, whatever its types: without that cursor it
+        would miss messages when it resumes at another node.
         """
         if cursor is None or cursor == NOW:
             reader = cls(services, job, None, types)
@@ -304,7 +304,7 @@ class Reader:
         return []
 
     def _state_now(self) -> Message:
-        """The present state; everything up to the applied index counts as told."""
+        """The present state; everything up to the applied index counts as delivered."""
         state = self._services.state()
         job = state.jobs.get(self._job.job_id, self._job)
         self._position = Position(state.index + 1)
@@ -343,7 +343,7 @@ class Reader:
             cursor=self._cursor(),
             not_finite=not_finite(record.values) or UNSET,
         )
-        # A metric of the user's own that has the name of a member gives way to the member.
+        # If a user's metric has the name of a message field, the field wins.
         return _encoded(MessageType.METRIC, metric, metric.cursor, record.values)
 
     async def _resource_changed(self) -> Message | None:

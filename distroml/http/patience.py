@@ -19,7 +19,7 @@ from distroml.http import limits, problems
 from distroml.http.table import Call, json_response
 
 FIRST_WORD_S = 1.0
-"""Until then an answer is an ordinary one."""
+"""An answer that is ready within this time is sent normally."""
 BEAT_S = 2.0
 MAX_WORK_S = 4 * 3600.0
 

@@ -1,8 +1,8 @@
-"""What may be answered to a request instead of what its handler answers: one rule for each part that it passes.
+"""The errors that a request can get outside its handler: one rule for each layer that it passes.
 
-A route names only the errors of its own matter. What the guards, the limits, the reading of the body and the log may
-refuse is derived here from what the route is, so that the document cannot leave it out. The tests hold every answer of
-their servers against the document.
+A route names only its own errors. What the guards, the limits, the reading of the body and the log
+may refuse is derived here from what the route is, so that the document cannot leave it out. The
+tests check every answer of their servers against the document.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ Refusal = type[DistroMLError] | Explanation
 """Both have ``status``, ``slug`` and ``title``."""
 
 _ANY = (InvalidRequest, DistroMLError, FORBIDDEN, MISDIRECTED, UNSUPPORTED_EXPECTATION)
-"""Of the parser, the guards and defects."""
+"""From the parser, the guards and defects."""
 _WITH_BODY = (REQUEST_TIMEOUT, BodyTooLarge, UnsupportedMedia, InvalidSpec)
-"""Of ``limits.read_body`` and ``limits.read_nothing``."""
+"""From ``limits.read_body`` and ``limits.read_nothing``."""
 _WITH_LOG = (Unavailable, OutcomeUnknown, Conflict, InvalidSpec)
-"""Of a proposal: it may find no leader, be refused, or not fit into the log."""
+"""From a proposal: it may find no leader, be refused, or not fit into the log."""
 
 
 def refusals(route: Route, *, authenticated: bool) -> tuple[Refusal, ...]:

@@ -1,4 +1,5 @@
-"""What the HTTP layer needs of a node, as protocols: the only door between ``http`` and the rest.
+"""What the HTTP layer needs of a node, as protocols: the only interface between ``http`` and the
+rest.
 
 ``distroml.node`` implements ``Services`` over the replica, the proposer, the observed reports and the history
 store; tests implement it in memory. Everything here is called in the event loop and must not block it.
@@ -97,7 +98,7 @@ class Series(Struct, frozen=True, kw_only=True):
     total: int
     """Points before thinning."""
     whole_from_step: int = 0
-    """The first step from which on all points are kept; 0: all of the range is."""
+    """The first step from which all points are kept; 0 if the whole range is."""
 
 
 class LatestMetrics(Struct, frozen=True, kw_only=True):
@@ -130,14 +131,14 @@ class History(Protocol):
         self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
     ) -> Series: ...
     def newest_known(self, job_id: str) -> Newest:
-        """What rank 0 told last; from memory, empty where nothing is known."""
+        """What rank 0 reported last; from memory, empty where nothing is known."""
         ...
 
     async def newest(self, job_id: str, *, one_of_many: bool = False) -> Newest:
-        """What rank 0 told last, from disk where memory does not have it.
+        """What rank 0 reported last, from disk if memory does not have it.
 
         Args:
-            one_of_many: leave on disk what was recorded long ago.
+            one_of_many: skip the disk for jobs recorded long ago.
         """
         ...
 
@@ -224,7 +225,7 @@ class Services(Protocol):
         ...
 
     def waiting(self) -> Mapping[str, str]:
-        """By job that waits to start or to go on: for what."""
+        """For each job that is waiting to start or resume, the reason."""
         ...
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
@@ -245,7 +246,8 @@ class Services(Protocol):
         ...
 
     async def transfer_leadership(self, target: str | None, timeout_s: float) -> str:
-        """Have leadership handed to ``target`` (None: to the most advanced voter); who leads then.
+        """Transfer leadership to ``target`` (None: the most advanced voter), and return the new
+        leader.
 
         Raises:
             NotFound: there is no such node.

@@ -84,7 +84,7 @@ class Route(Struct, frozen=True, kw_only=True):
     proposes: bool = False
     """Needs the log without taking a key: repeating it changes nothing."""
     errors: tuple[type[DistroMLError], ...] = ()
-    """Those of its own matter; ``refusals`` adds what may be refused around its handler."""
+    """The handler's own errors; ``refusals`` adds what may be refused around its handler."""
     gated: bool = True
     """Counts against ``requests_max``; probes and streams do not."""
     head: bool = True
@@ -119,7 +119,7 @@ def job_of(call: Call) -> Job:
 
 
 async def newest_of(call: Call, job: Job, *, one_of_many: bool = False) -> Newest:
-    """What a job's rank 0 told last (``History.newest``); nothing before it started."""
+    """What a job's rank 0 reported last (``History.newest``); nothing before it started."""
     if not job.started_at:
         return Newest()
     return await call.services.history.newest(job.job_id, one_of_many=one_of_many)

@@ -25,7 +25,7 @@ class Tally(Collector):
     """Counts what entries do to jobs.
 
     Args:
-        state: the replicated state as of the entry that is told.
+        state: the replicated state as of the entry being applied.
         caught_up: false while a node that has just started applies its log again.
     """
 

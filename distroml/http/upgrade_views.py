@@ -74,7 +74,7 @@ def cluster_view(
 
 
 def _heard(node: Node | None, seen: ObservedNode | None) -> ObservedNode | None:
-    """What a node that is there said last, in its present life."""
+    """The last report of a live node's current incarnation."""
     if node is None or seen is None or node.status in GONE:
         return None
     return seen if seen.report.incarnation == node.incarnation else None

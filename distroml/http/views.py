@@ -1,9 +1,9 @@
 """What the API shows of jobs: replicated state and observed facts in, JSON shapes out. Pure.
 
-Position and workers come from the reports of the current generation; where there are none (queued, between
-generations) from the newest committed checkpoint. Of a job that has ended, nothing comes from what only its processes
-knew: it looks the same once all nodes were restarted. Times are RFC 3339 strings in UTC with
-milliseconds.
+Position and workers come from the reports of the current generation; where there are none (queued,
+between generations) from the newest committed checkpoint. An ended job shows nothing that only its
+processes knew, so it looks the same once all nodes were restarted. Times are RFC 3339 strings in
+UTC with milliseconds.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ def job_view(
         facts: see ``facts_of``.
         newest: what history has of it.
         now: Unix seconds.
-        waiting: tells for what jobs wait that do not go on, by job id; asked only where this one waits.
+        waiting: returns the reasons of waiting jobs, by id; called only if this job is waiting.
         level: the cluster's.
     """
     mine = _facts_of_job(job, facts)
@@ -273,7 +273,7 @@ def with_result(job: Job, metrics: Mapping[str, float]) -> dict[str, float]:
 
 
 def not_finite(metrics: Mapping[str, float]) -> dict[str, str]:
-    """The names, in the words of JavaScript and others, of the values that JSON can only show as null."""
+    """The names, as JavaScript spells them, of the values that JSON can only show as null."""
     return {
         name: "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
         for name, value in metrics.items()

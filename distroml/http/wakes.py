@@ -1,4 +1,4 @@
-"""Who waits for news of which job: a wake-up per reader, who pulls what there is."""
+"""Wakes the readers of a job when it has news, which they then pull."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ class Wakes:
 
     @property
     def jobs(self) -> set[str]:
-        """Those that somebody watches."""
+        """The jobs that are being watched."""
         return set(self._by_job)
 
     def wake(self, job_id: str) -> None:
-        """There is something new of a job."""
+        """Wake the readers of a job."""
         for wake in self._by_job.get(job_id, ()):
             wake.set()
 
     @contextmanager
     def watch(self, job_id: str, wake: asyncio.Event) -> Iterator[None]:
-        """Set ``wake`` whenever there is something new of the job; the reader clears it."""
+        """Set ``wake`` whenever there is news of the job; the reader clears it."""
         self._by_job.setdefault(job_id, set()).add(wake)
         try:
             yield

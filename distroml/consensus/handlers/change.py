@@ -56,7 +56,7 @@ def current_job(
 ) -> Job:
     """The job, if ``generation`` is its newest and it stands in one of ``statuses``. Raises Refused otherwise.
 
-    With ``outgoing`` the generation that a planned change has yet to relieve will do as well.
+    With ``outgoing``, the generation that a planned change is replacing is accepted too.
     """
     job = find_job(state, job_id)
     relieved = job.outgoing.number if outgoing and job.outgoing else None
@@ -79,7 +79,7 @@ def with_job(state: ClusterState, job: Job) -> ClusterState:
 
 def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
     """A new table of jobs, in the same order, without some of them."""
-    jobs = state.jobs.copy()  # with thousands, five times as fast as dict() once one was removed
+    jobs = state.jobs.copy()  # 5x as fast as dict() for thousands of jobs after a deletion
     for job_id in removed:
         del jobs[job_id]
     return jobs
@@ -95,7 +95,8 @@ def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> 
 
 
 def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tuple[Event, ...]]:
-    """The state without the oldest of the ended jobs where they take more than ``MAX_ENDED_BYTES``, and what to tell."""
+    """Evict the oldest ended jobs if they exceed ``MAX_ENDED_BYTES``. Returns the state and the
+    events."""
     over_bytes = sum(map(attrgetter("size_bytes"), state.jobs.values())) - MAX_ENDED_BYTES
     if over_bytes <= 0:
         return state, ()
@@ -113,8 +114,8 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
 
 
 def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
-    """What is kept of a job's incidents when it ends: the first and the last ones, and of what processes said there
-    the first and the last."""
+    """The incidents kept when a job ends: the first and the last ones. Of those with process
+    output, only the first and the last keep it."""
     if len(incidents) > MAX_ENDED_INCIDENTS:
         incidents = (incidents[0], *incidents[1 - MAX_ENDED_INCIDENTS :])
     said = [one.number for one in incidents if one.cause.traceback or one.cause.last_lines]
@@ -130,7 +131,8 @@ def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
 def moved(
     state: ClusterState, job: Job, context: Context, status: JobStatus, reason: str, **changes: Any
 ) -> Change:
-    """The job in its next status, with the event that tells of it. Raises Refused where there is no such way."""
+    """The job in its next status, with the event for that. Raises Refused if the transition is not
+    allowed."""
     if status not in TRANSITIONS[job.status]:
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}, cannot be {status}")
     if status in TERMINAL:
@@ -173,7 +175,7 @@ def new_event(
     node: str | None = None,
     **data: Any,
 ) -> Event:
-    """What the entry tells to those who follow the cluster; ``data`` depends on ``type_``."""
+    """An event for the cluster's followers; ``data`` depends on ``type_``."""
     return Event(
         index=context.index, at=context.at, type=type_, job_id=job_id, node=node, data=data
     )

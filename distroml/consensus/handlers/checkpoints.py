@@ -111,7 +111,8 @@ def _check_not_passed(job: Job, new: Checkpoint) -> None:
 
 
 def _check_references(job: Job, new: Checkpoint) -> None:
-    """The files that a delta checkpoint needs are those of checkpoints that the job keeps."""
+    """Check that the files that a delta checkpoint needs are those of checkpoints that the job
+    keeps."""
     whole = {one.directory for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED}
     for directory in new.refers_to:
         if directory not in whole:
@@ -121,7 +122,8 @@ def _check_references(job: Job, new: Checkpoint) -> None:
 
 
 def _bounded(state: ClusterState, job: Job) -> tuple[tuple[Checkpoint, ...], list[Checkpoint]]:
-    """The checkpoints that stay and, where there are too many, the oldest ones that make room."""
+    """The checkpoints that stay and, where there are too many, the oldest ones, which are
+    evicted."""
     left, dropped = job.checkpoints, []
     while len(left) > MAX_CHECKPOINTS:
         stays = indispensable(state, replace(job, checkpoints=left))
@@ -135,10 +137,12 @@ def _bounded(state: ClusterState, job: Job) -> tuple[tuple[Checkpoint, ...], lis
 
 
 def _generation_of(state: ClusterState, command: c.CommitCheckpoint) -> int:
-    """The generation to judge a commit by: that of its shards, or the next one that went on from beyond its step.
+    """The generation to check a commit against: that of its shards, or the next one if that resumed
+    at or past its step.
 
-    Survivors do not wait for the commit of what was whole when their generation failed, and may be gone too when it
-    comes; nor does the end of a planned change that failed, which began with all that was done before it.
+    Survivors do not wait for the commit of a checkpoint that was complete when their generation
+    failed, and may be gone too when it arrives. The same holds for a failed planned change, which
+    started with all earlier progress.
     """
     job = find_job(state, command.job_id)
     now = job.generation

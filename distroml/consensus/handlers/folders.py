@@ -27,7 +27,8 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
             "stale-generation",
             f"the files of job '{job.job_id}' are those of generation {folder.since}, not {command.since}",
         )
-    if command.since > folder.since:  # its base has all that counted of the parts so far
+    # The new base includes everything valid from the earlier parts.
+    if command.since > folder.since:
         folder = KeptFolder(since=command.since, base=command.base, node_count=command.node_count)
     if any(one.node == part.node and one.sequence >= part.sequence for one in folder.parts):
         return Change(state, job_id=job.job_id)

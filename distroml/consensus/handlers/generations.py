@@ -53,7 +53,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
             incidents[-1],
             next_generation=generation.number,
             formed_at=context.at,
-            # From where a script goes on, nobody knows before it does.
+            # A script's resume step is unknown until it resumes.
             resume_step=generation.resume_step if job.spec.script is None else None,
         )
         incidents = (*incidents[:-1], recovering)
@@ -84,8 +84,8 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
 def _check_members(state: ClusterState, job: Job, members: Iterable[Member]) -> None:
     """The last line of defence: a slot is never given twice, a gone node never gets a rank.
 
-    A rank may stay on a node that is drained; no other may come there. Of a job that recovers from a failure, also
-    one that a planned change had been about to move.
+    A rank may stay on a drained node, but no new one may be placed there. For a recovering job this
+    includes a rank that a planned change was about to move.
     """
     used = state.slots_used(but_for=job.job_id)
     present = [one for one in (job.generation, job.outgoing) if one is not None]
@@ -201,7 +201,8 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     if command.status not in TERMINAL:
         raise Refused("wrong-status", f"{command.status} does not end a run")
     result = command.result
-    # From level 3 on the leader's own measure counts, which does not hang on how the clocks were set.
+    # From level 3 on the leader's own measure counts, which does not depend on how the clocks were
+    # set.
     if result is not None and job.started_at is not None and state.level < 3:
         result = replace(result, duration_s=round(context.at - job.started_at, 3))
     return moved(

@@ -92,7 +92,7 @@ def _initial(state: ClusterState, spec: JobSpec) -> Checkpoint | None:
 
 
 def _to_make_room(state: ClusterState) -> list[str]:
-    """Which jobs make room for a new one: those that ended first. Raises Refused where none has ended.
+    """The jobs to evict for a new one: those that ended first. Raises Refused if none has ended.
 
     From level 3 on many at a time, so that not every submit has to look for them.
     """

@@ -21,7 +21,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         gone = _longest_gone(state)
         nodes = {name: node for name, node in nodes.items() if name != gone}
         proposers = {name: record for name, record in proposers.items() if name != gone}
-    # Who drained it waits for it to be empty; a crash in between must not fill it again.
+    # A drain survives a restart: the operator is waiting for the node to be empty.
     drained = known is not None and known.drained
     reason = f"incarnation {command.incarnation} registered"
     node = Node(
@@ -72,7 +72,8 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     if (node.status, node.drained) == (changed.status, changed.drained):
         return Change(state)
     if node.status is NodeStatus.LEFT and changed.status is not NodeStatus.LEFT:
-        # It said goodbye; what others thought of it before does not bring it back, only its next life does.
+        # The node has left. Stale verdicts of others must not revive it; only a new incarnation
+        # does.
         raise Refused("wrong-status", f"node '{command.name}' has left")
     event = new_event(
         context, "node", node=node.name, status=changed.status.value, reason=command.reason

@@ -43,7 +43,7 @@ from distroml.spec import Checkpointing, JobSpec
 from distroml.store_urls import parse_store
 
 IMPORT_BATCH_BYTES = 16 * 1024
-"""Checkpoints of one log entry, encoded."""
+"""Limit on the encoded checkpoints in one log entry."""
 EXPORT_CHUNK_BYTES = 1024 * 1024
 MAX_POINTS = 10_000
 """Values of a metric that are looked through for those of checkpoints."""
@@ -156,7 +156,8 @@ async def verify(call: Call, query: Query) -> web.StreamResponse:
 
 @asynccontextmanager
 async def _read_of(call: Call, one: Checkpoint) -> AsyncIterator[None]:
-    """While the files of a checkpoint are read: what is missing since it was retired is not a failure of the store."""
+    """Wrap reads of a checkpoint, so that files missing because it was retired do not count as a
+    store failure."""
     try:
         yield
     except StoreError:
@@ -243,7 +244,7 @@ async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
 async def _import_run(
     call: Call, store: str, job_id: str, run_id: str, found: list[Found]
 ) -> views.ImportedJobView:
-    """One entry per batch; a crash in between is made good by the next import."""
+    """One entry per batch; a crash in between is repaired by the next import."""
     at, steps = time.time(), [one.checkpoint.step for one in found]
     spec = JobSpec(name="imported", checkpointing=Checkpointing(store=store))
     problem = ""

@@ -22,7 +22,7 @@ from distroml.http.table import Answer, Call, Route, json_response
 from distroml.model import GONE, NodeStatus
 
 TRANSFER_TIMEOUT_S = 5.0
-"""In which another leader must be seen; shorter than clients wait for an answer."""
+"""Time within which another leader must be seen; shorter than clients wait for an answer."""
 _Wish = TypeVar("_Wish", bound=Struct)
 
 

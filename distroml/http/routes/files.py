@@ -59,7 +59,8 @@ async def get_file(call: Call, query: Read) -> web.StreamResponse:
         return response
     async with aclosing(files.contents(job, entry)) as chunks:
         async for chunk in chunks:
-            await response.prepare(call.request)  # until the first one, an error can still be told
+            # Until the first chunk, an error can still be reported.
+            await response.prepare(call.request)
             await send(call, response, chunk)
     return response
 

@@ -110,9 +110,11 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
-    """``spec`` with an id where ``init_from.job`` is the name of one job; and what is wrong, where it is neither.
+    """Resolve a job name in ``init_from.job`` to its id. Also returns the error if it is neither an
+    id nor a unique name.
 
-    That is only told once the log has refused the job too: of a retry it knows the first outcome.
+    That error is reported only if the log refuses the job too, because for a retry the log has the
+    first outcome.
     """
     start = spec.init_from
     if start is None or start.job is None or start.job in state.jobs:
@@ -147,8 +149,7 @@ def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
     job = call.services.state().jobs.get(call.job_id)
     if only == "remove" or (only is None and job is not None and job.terminal):
         return RemoveJob(**write)
-    # Who leaves it to the job's state wants a job that ends meanwhile to have ended, not its record to be lost: neither
-    # now nor by a retry.
+    # Without ``only``, a job that ends meanwhile must keep its record, both now and on a retry.
     return CancelJob(**write, reason="cancelled by the user", if_active=only is None)
 
 
@@ -238,7 +239,7 @@ def accepted(outcome: Outcome) -> Outcome:
 
 
 def replayed(outcome: Outcome | None) -> dict[str, str]:
-    """The header that tells of a request which had its effect before."""
+    """The header that marks a replayed request."""
     return {REPLAYED_HEADER: "true"} if outcome is not None and outcome.replayed else {}
 
 
@@ -246,7 +247,7 @@ def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
     """What a command about one job takes from a request without a body.
 
     Args:
-        path: what follows that of the job.
+        path: the part after the job's path.
     """
     return {
         "key": limits.idempotency_key(call.request),
@@ -256,12 +257,13 @@ def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
 
 
 def bytes_of(spec: JobSpec) -> bytes:
-    """The same for equal specifications, on nodes of all versions: a retry may reach another one."""
+    """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
+    another one."""
     return msgspec.json.encode(levels.sparing(spec), order="deterministic")
 
 
 def _digest(what: str, body: bytes = b"") -> str:
-    """What a repeated Idempotency-Key must come with again."""
+    """The request digest that a repeated Idempotency-Key must match."""
     return hashlib.sha256(what.encode() + b"\n" + body).hexdigest()
 
 

@@ -39,7 +39,8 @@ class Blobs:
     Args:
         voters: of the cluster; every node has links with them, learners have none with each other.
         directory: of the blobs, in this node's part of the store ``local``.
-        confirm: returns once ``state`` has all that was acknowledged before the call; raises where nobody can say.
+        confirm: returns once ``state`` has all that was acknowledged before the call; raises if
+            that cannot be confirmed.
     """
 
     def __init__(
@@ -105,7 +106,8 @@ class Blobs:
         self._roots.lease(tree, self._monotonic())
 
     async def bring(self, tree: str, job: Job | None) -> Tree:
-        """Have a tree of a job here with all of its blobs. What is here already is verified by whoever reads it.
+        """Fetch a job's tree with all of its blobs. What is here already is verified by whoever
+        reads it.
 
         Raises:
             FilesLost: no good copy of something is left.
@@ -122,7 +124,8 @@ class Blobs:
     async def spread(self, tree: str, job: Job) -> None:
         """Make a tree of a job's folder durable, so that it can be committed; raises as ``bring``, and for the store.
 
-        As with checkpoints, fewer copies than wanted are better than none: they are told, and made later.
+        As with checkpoints, fewer copies than wanted are better than none: the shortfall is
+        reported, and repaired later.
         """
         self.lease(tree)
         contents = await self.bring(tree, job)
@@ -132,7 +135,7 @@ class Blobs:
             _log.warning("job %s: what its script wrote %s", job.job_id, placed.shortfall)
 
     async def replicate(self, root: Root, job: Job | None) -> Placed:
-        """Have a tree that is whole here durable, here and on as many other nodes as can be had."""
+        """Make a locally complete tree durable, here and on as many other nodes as possible."""
 
         async def ask(node: str) -> None:
             try:
@@ -172,7 +175,8 @@ class Blobs:
         left = tree.blobs | {name: size_bytes or 0}
         async with run.lock:
             run.garbage.reprieve(run.path(self.node, blob) for blob in left)
-            # What is committed is in the store. It is looked at anew after each upload, which may have outlasted it.
+            # Committed blobs are already in the store. Recheck after each upload, since the commit
+            # may have been superseded.
             while new := left.keys() - await disk.blobs_of(self._committed(job)):
                 sizes = {blob: left.pop(blob) for blob in new}
                 try:

@@ -1,7 +1,8 @@
 """Deletes the blobs that ``garbage`` gives up: on this node's disk, and what this node wrote to shared stores.
 
-The order of a look makes it safe: list, make sure that the state is no older than the listing, find what is needed, and
-delete only what nobody has claimed since the listing. Once a job has ended, the leader cleans up after all of its nodes.
+The order within a scan makes it safe: list, make sure that the state is no older than the listing,
+find what is needed, and delete only what nobody has claimed since the listing. Once a job has
+ended, the leader cleans up after all of its nodes.
 """
 
 from __future__ import annotations

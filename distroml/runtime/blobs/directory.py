@@ -31,7 +31,7 @@ CHUNK_BYTES = 1024 * 1024
 MAX_OPEN_FILES = 256
 """Small blobs that are written before the first of them is waited for."""
 OPEN_FILES_PARTS = 32
-"""They take at most one of so many parts of the files that the process may have open."""
+"""They use at most 1/N of the process's limit on open files."""
 SYNC_THREADS = 16
 """A file system serves all who wait for it with one flush of the disk."""
 CACHED_TREES, CACHED_TREE_BYTES = 8, 1024 * 1024
@@ -41,7 +41,7 @@ _decode_cached = functools.lru_cache(CACHED_TREES)(trees.decode)
 
 
 class MissingBlob(StoreError):
-    """A blob is not on this node, or was damaged and is not any more; another node may have it."""
+    """A blob is not on this node, or was damaged and has been removed; another node may have it."""
 
 
 class NewBlob:
@@ -60,7 +60,7 @@ class NewBlob:
     def write(self, data: bytes) -> None:
         self._file.write(data)
         self._file.flush()
-        # The disk begins at once, and ``sync`` has little left to wait for.
+        # Start writeback now, so ``sync`` has little left to wait for.
         with contextlib.suppress(AttributeError, OSError):
             os.posix_fadvise(self._file.fileno(), self.size_bytes, 0, os.POSIX_FADV_DONTNEED)
         self._digest.update(data)
@@ -87,7 +87,7 @@ class BlobDirectory:
         return self.size(name) is not None
 
     def size(self, name: str) -> int | None:
-        """None where it is not here."""
+        """A blob's size; None if it is not here."""
         try:
             return os.stat(self._place(name)).st_size
         except FileNotFoundError:
@@ -111,14 +111,14 @@ class BlobDirectory:
     # --- writing ---
 
     def put_bytes(self, data: bytes) -> str:
-        """Keep these contents; their name."""
+        """Store these contents and return their name."""
         name = trees.name_of(data)
         if self.claim({name: len(data)}) or not self.verify(name):
             self.put_many([data])
         return name
 
     def put_many(self, contents: Sequence[bytes]) -> list[str]:
-        """Write all of these, with few waits for the disk; their names."""
+        """Write all of these, with few waits for the disk, and return their names."""
         names = []
         at_once = max(1, min(MAX_OPEN_FILES, open_files.limit() // OPEN_FILES_PARTS))
         for begin in range(0, len(contents), at_once):
@@ -132,7 +132,8 @@ class BlobDirectory:
         return names
 
     def put_file(self, path: str | Path) -> tuple[str, int]:
-        """Keep a copy of a file; name and size of what was read, also if the file changes meanwhile."""
+        """Store a copy of a file. Returns the name and size of what was read, even if the file
+        changes meanwhile."""
         with Path(path).open("rb") as file, contextlib.closing(self.new()) as blob:
             while chunk := file.read(CHUNK_BYTES):
                 blob.write(chunk)
@@ -140,7 +141,7 @@ class BlobDirectory:
             return blob.name, blob.size_bytes
 
     def put_tree(self, tree: trees.Tree) -> str:
-        """Keep a tree; its name.
+        """Store a tree and return its name.
 
         Raises:
             InvalidTree: no node would read it.
@@ -157,7 +158,7 @@ class BlobDirectory:
         return NewBlob(self.root)
 
     def publish(self, *blobs: NewBlob) -> None:
-        """Give blobs their names. They replace what has these, which may be damaged."""
+        """Give blobs their names, replacing existing files, which may be damaged."""
         if len(blobs) == 1:
             blobs[0].sync()
         else:
@@ -215,7 +216,8 @@ class BlobDirectory:
             return None
 
     def copy_to(self, name: str, path: str | Path) -> None:
-        """Make ``path`` a new file with a blob's contents, at once and verified, or leave it as it is."""
+        """Make ``path`` a new file with a blob's contents, atomically and verified, or leave it as
+        it is."""
         temporary = _temporary_in(Path(path).parent)
         try:
             with temporary.open("xb") as file:
@@ -238,7 +240,8 @@ class BlobDirectory:
         return found
 
     def remove_unclaimed(self, listed: Iterable[tuple[str, int]]) -> int:
-        """Remove those items of a ``listing`` that nobody has claimed since or is claiming; how many."""
+        """Remove those items of a ``listing`` that nobody has claimed since or is claiming. Returns
+        their number."""
         removed = 0
         for name, claimed_ns in listed:
             # It does not wait for the lock: a worker that holds it may be stopped.
@@ -278,7 +281,7 @@ class BlobDirectory:
         finally:
             fcntl.flock(
                 descriptor, fcntl.LOCK_UN
-            )  # a child that was forked meanwhile would hold it on
+            )  # a child forked meanwhile would keep holding it
             os.close(descriptor)
 
 

@@ -35,7 +35,7 @@ class Disk:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
-        """``work`` in a thread.
+        """Run ``work`` in a thread.
 
         Raises:
             StoreError: the disk failed.
@@ -49,7 +49,8 @@ class Disk:
             ) from error
 
     async def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Which blobs of a tree are missing, that is leased or named by a job; the others stay.
+        """Claim the blobs of a tree that is leased or named by a job, and return those that are
+        missing.
 
         Only those whose grace has begun need a claim on the disk: no other is deleted before a look that sees the tree.
         """
@@ -58,14 +59,15 @@ class Disk:
         return await self.run(self.blobs.missing, sizes)
 
     async def tree(self, name: str) -> Tree | None:
-        """None where it is not here; raises ``InvalidTree`` for a blob that is something else."""
+        """Read a tree; None if it is not here. Raises ``InvalidTree`` for a blob that is something
+        else."""
         try:
             return await self.run(self.blobs.read_tree, name)
         except MissingBlob:
             return None
 
     async def blobs_of(self, trees: Iterable[str]) -> set[str]:
-        """These trees, and all blobs that those of them name which are here."""
+        """These trees, plus the blobs of those that are on this node."""
         found = set(trees)
         for name in tuple(found):
             with contextlib.suppress(InvalidTree):  # somebody submitted the name of a file as code

@@ -1,4 +1,4 @@
-"""Questions about blobs to other nodes, and their answers; timeouts and limits are those of checkpoints."""
+"""Requests and replies about blobs; timeouts and limits are those of checkpoints."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from distroml.runtime.replicas.exchange import UNANSWERED, Links, NotAnswered, Q
 from distroml.runtime.replicas.wire import Kept
 
 READS_PER_PEER = 8
-"""Open at a time: all of blobs that stands before a report on that peer's lane."""
+"""Concurrent reads per peer; this bounds the blob data queued before a report on its lane."""
 
 
 class Answers(Protocol):
-    """Answers the questions of peers. They are told what it raises."""
+    """Serves the requests of peers. Exceptions are sent back to them."""
 
     async def holds(self, name: str, *, whole: bool) -> int | None: ...
     async def parts(self, pieces: Sequence[Piece]) -> list[bytes | None]: ...
@@ -29,7 +29,7 @@ class Answers(Protocol):
 
 
 class BlobExchange(Questions[Question, Answers]):
-    """One node's end. All that asks raises ``NotAnswered``."""
+    """One node's end. Requests may raise ``NotAnswered``."""
 
     _channel, _fetching = Channel.BLOBS, Keep
 

@@ -1,4 +1,4 @@
-"""Has trees and their blobs on this node, from whoever has them."""
+"""Fetches trees and their blobs from whichever source has them."""
 
 from __future__ import annotations
 
@@ -54,8 +54,10 @@ class Fetcher:
         )
 
     async def whole(self, name: str, search: Search) -> Tree:
-        """Have a tree with all of its blobs, and claim them. What is here already is not read again."""
-        async with self._turns.setdefault(name, asyncio.Lock()):  # who comes second finds it here
+        """Fetch a tree with all of its blobs, and claim them. What is here already is not read
+        again."""
+        # A second caller finds it already here.
+        async with self._turns.setdefault(name, asyncio.Lock()):
             tree = await self.tree(name, search)
             own = {name: await self._disk.run(self._disk.blobs.size, name) or 0}
             if missing := await self._disk.claim(own | tree.blobs):

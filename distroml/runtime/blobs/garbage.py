@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 
 GRACE_S = 3600.0
-"""Of a blob that a worker may be about to put into a tree, or that the next submit may name again."""
+"""Grace period of a blob that a worker may be about to put into a tree, or that the next submit may
+name again."""
 SUPERSEDED_GRACE_S = 30.0
-"""Of an older version of a script's file. It is short, since scripts overwrite gigabytes every few seconds."""
+"""Grace period of an older version of a script's file. It is short, since scripts overwrite
+gigabytes every few seconds."""
 
 
 class Garbage:
@@ -49,7 +51,8 @@ class Garbage:
         return [name for name, (_, until_s) in self._unneeded.items() if until_s <= now_s]
 
     def due_in_store(self, unneeded: Iterable[str], now_s: float) -> list[str]:
-        """The same for a shared store, where nothing lies before its tree is leased: all has the short grace."""
+        """The same for a shared store, where nothing is written before its tree is leased:
+        everything has the short grace."""
         listing = dict.fromkeys(unneeded, 0)
         return self.due(listing, (), listing.keys() - self._unneeded.keys(), now_s)
 

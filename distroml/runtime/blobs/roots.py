@@ -50,7 +50,8 @@ def is_shared(job: Job) -> bool:
 
 
 def replicated(jobs: Iterable[Job]) -> dict[str, Root]:
-    """What the nodes keep copies of, those of active jobs first; of jobs with one tree, the most copies count."""
+    """What the nodes keep copies of, those of active jobs first; if jobs share a tree, the highest
+    number of copies applies."""
     found: dict[str, Root] = {}
     for job in sorted(jobs, key=lambda job: job.terminal):
         roots = [code_root(name, job.spec.checkpointing.replicas) for name in code_of(job)]

@@ -31,11 +31,11 @@ from distroml.runtime.replicas.exchange import NotAnswered
 THREADS = 16
 """Per store."""
 CALLS_AT_ONCE = 8
-"""Of one upload or read."""
+"""Concurrent calls per upload or read."""
 READ_BYTES = 8 * 1024**2
 CALL_LIMIT_S = 120.0
 SLOWEST_BYTES_PER_S = 1024**2
-"""A call that moves a whole blob may take as much longer as this pace needs."""
+"""The timeout of a call that moves a whole blob grows by its transfer time at this rate."""
 
 _T = TypeVar("_T")
 
@@ -90,7 +90,7 @@ class RunStore:
         return [Written(self, node, names) for node, names in (await self.listing()).items()]
 
     async def put(self, node: str, blobs: BlobDirectory, sizes: Mapping[str, int]) -> None:
-        """Have these blobs of this node in its directory, durable on return."""
+        """Upload these local blobs to this node's directory; they are durable on return."""
         if any(self.path(node, name) in self._deleting for name in sizes):
             raise StoreError(f"A deletion in {self.title} has not been answered yet.")
         await _some_at_once(
@@ -185,7 +185,7 @@ def _put(
 
 
 def _mapped(blobs: BlobDirectory, name: str) -> memoryview:
-    """A verified blob as one buffer, which takes no memory that the system cannot have back."""
+    """A verified blob as one buffer, which takes only reclaimable memory."""
     if not sum(map(len, blobs.chunks(name))):
         return memoryview(b"")
     with blobs.path(name).open("rb") as file:

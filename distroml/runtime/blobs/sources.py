@@ -18,7 +18,8 @@ from distroml.runtime.replicas.keeping import Neighbours
 from distroml.runtime.replicas.wire import CHUNK_BYTES
 
 ENOUGH_S = 0.5
-"""After which peers that have not said whether they have something come last: their disks may hang."""
+"""After this long, peers that have not said whether they have something come last: their disks may
+hang."""
 MAX_TOLD = 4
 """Most problems that an error lists."""
 
@@ -53,9 +54,9 @@ class Search:
     exchange: BlobExchange
     neighbours: Neighbours
     what: str
-    """What people call the tree."""
+    """The tree's name in messages."""
     remedy: str
-    """What they can do if it is gone for good, as a clause."""
+    """What the user can do if it is gone for good, as a clause."""
     first: str | None = None
     """A peer that is known to have it."""
     store: RunStore | None = None
@@ -63,10 +64,11 @@ class Search:
     async def ask(
         self, name: str, take: Callable[[Source], Awaitable[bool]], lacking: Callable[[], str]
     ) -> Source:
-        """Call ``take`` with one source after the other, those with the blob ``name`` first, until it says True of one.
+        """Call ``take`` with one source after the other, those with the blob ``name`` first, until
+        it returns True.
 
         Args:
-            lacking: what people call that which ``take`` still needs.
+            lacking: describes what ``take`` still needs, for messages.
 
         Raises:
             FilesLost: all who could have it have answered.

@@ -26,7 +26,7 @@ class Source(Protocol):
 
     @property
     def title(self) -> str:
-        """What people call it."""
+        """Its name in messages."""
         ...
 
     @property
@@ -52,7 +52,8 @@ class Transfer:
             await asyncio.shield(self._disk.run(blob.close))
 
     async def take_from(self, source: Source) -> bool:
-        """Take all that is missing and that ``source`` has a good copy of; whether that was all."""
+        """Take all that is missing and that ``source`` has a good copy of. Returns whether nothing
+        is missing now."""
         small = {name: size for name, size in self.missing.items() if size <= source.read_bytes}
         async with aclosing(_read_ahead(source, batches(small, source.read_bytes))) as answers:
             async for pieces, parts in answers:

@@ -1,4 +1,4 @@
-"""The leader's care for the copies of code and folders: those that were lost are made again, as of checkpoints."""
+"""The leader's repair of code and folders: lost copies are made again, as for checkpoints."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class TreeUpkeep(Rounds[Root]):
             return False
 
     async def _make(self, node: str, tree: str, source: str | None) -> bool:
-        """Have one copy made; whether it was."""
+        """Request one copy, and return whether it was made."""
         try:
             if node == self._node:
                 await self._own.keep(tree, source)

@@ -1,4 +1,5 @@
-"""Takes code from a client: first its tree, then the blobs that the cluster lacks; and has it durable before a submit."""
+"""Takes code from a client: first its tree, then the blobs that the cluster lacks; and makes it
+durable before a submit."""
 
 from __future__ import annotations
 
@@ -52,7 +53,7 @@ class Uploads:
         """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
 
         Raises:
-            InvalidTree: it is none, or none that code can be.
+            InvalidTree: it is invalid, or not acceptable as code.
         """
         blobs, disk = self._blobs, self._disk
         tree = await disk.run(lambda: trees.check_code(decode_tree(encoded)))
@@ -65,7 +66,7 @@ class Uploads:
         return upload
 
     async def receive(self, name: str, chunks: AsyncIterator[bytes]) -> Upload:
-        """Take blobs of a tree that was offered here, each behind its ``trees.blob_header``.
+        """Take blobs of a tree that was offered here, each after its ``trees.blob_header``.
 
         Raises:
             CodeMissing: it was not offered.

@@ -72,7 +72,8 @@ class Keep(Struct, frozen=True, array_like=True, tag=5):
 
 
 class Doubt(Struct, frozen=True, array_like=True, tag=9):
-    """What you sent of this blob had other bytes than it should: look, and drop it if it is damaged. Not answered."""
+    """The bytes that you sent of this blob were wrong: verify it, and drop it if it is damaged.
+    Gets no reply."""
 
     name: Name
 
@@ -84,7 +85,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes) -> Message:
-    """The message in a frame; raises ``ValueError`` where it is none."""
+    """The message in a frame; raises ``ValueError`` if it is invalid."""
     try:
         return _decoder.decode(body)
     except UNDECODABLE as error:

@@ -1,5 +1,6 @@
-"""People's own scripts as the ranks of a run: what they find in their environment, their processes, and what they tell.
+"""Users' own scripts as the ranks of a run: what they find in their environment, their processes,
+and what they report.
 
-A worker that runs a script stays while that is started again and again; the agent sees one like any other. What knows how a
-training step works belongs to ``training``.
+A worker that runs a script stays while the script restarts; to the agent it is a worker like any
+other. What knows how a training step works belongs to ``training``.
 """

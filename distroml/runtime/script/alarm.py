@@ -20,7 +20,7 @@ class Alarm:
         signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
 
     def ring(self) -> None:
-        """Wake the main thread; for any thread."""
+        """Wake the main thread; thread-safe."""
         with contextlib.suppress(BlockingIOError):
             os.write(self._write, b"\0")
 

@@ -36,7 +36,8 @@ def command(words: Sequence[str], python: str) -> list[str]:
 
 
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
-    """The node's own environment, in which commands of its interpreter's are found, such as ``accelerate``."""
+    """The node's own environment, with its interpreter's commands, such as ``accelerate``, on the
+    path."""
     ours = {FILLED_IN, *LATE, *environ.get(FILLED_IN, "").split(",")}
     kept = {name: value for name, value in environ.items() if name not in ours}
     folder = os.path.dirname(python)

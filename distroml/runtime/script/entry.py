@@ -39,10 +39,10 @@ FAILED_EXIT = 1
 
 
 def main(plan: WorkerPlan, heir: socket.socket) -> int:
-    """Live the worker's life; the exit code of the process.
+    """Run the worker and return the process's exit code.
 
     Args:
-        heir: where the last message is left, for the case that this process ends before it has sent it.
+        heir: where the last message is left, in case this process ends before it has sent it.
     """
     worker = ScriptWorker(plan)
     last: Finished | Failed
@@ -81,7 +81,7 @@ class ScriptWorker:
 
     @property
     def step(self) -> int:
-        """Steps that its script has completed, as far as it tells."""
+        """Steps that its script has completed, as far as is known."""
         return self._membership.progress.step if self._membership is not None else 0
 
     def live(self) -> Finished:

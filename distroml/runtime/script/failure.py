@@ -14,7 +14,7 @@ from distroml.reports import ProgramEnd
 from distroml.runtime.control.error_text import MAX_ERROR_BYTES, MAX_TRACEBACK_BYTES, clip
 
 READ_BYTES = 64 * 1024
-"""Of the end of what it printed."""
+"""How much is read from the end of its output."""
 _PREFIX: Final = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 """What torch puts before each line of a traceback once the ranks have met."""
 _BEGINNING: Final = "Traceback (most recent call last):\n"
@@ -34,7 +34,7 @@ _SYNTAX: Final = (
 
 
 def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
-    """What can be told of a script's end.
+    """Describe how a script ended.
 
     Args:
         error_file: where ``@record`` of ``torch.distributed.elastic`` leaves an exception.
@@ -73,7 +73,7 @@ def last_traceback(output: str) -> tuple[str, str]:
 
 
 def end_of_file(path: Path, since: int = 0) -> str:
-    """The last part of a file that was written behind ``since``."""
+    """The last part of a file that was written after ``since``."""
     with contextlib.suppress(OSError), path.open("rb") as file:
         size = file.seek(0, 2)
         file.seek(max(since if since <= size else 0, size - READ_BYTES))

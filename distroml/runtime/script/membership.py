@@ -51,7 +51,8 @@ class Surroundings(NamedTuple):
     keeper: Keeper
     relay: Relay
     relayed: deque[Rendezvous]
-    """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it takes the rank to train."""
+    """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it
+    considers the rank to be training."""
 
 
 class Left(NamedTuple):
@@ -114,7 +115,7 @@ class Membership:
     # --- before it starts --------------------------------------------------------------------------------------
 
     def _meet(self) -> dict[str, str]:
-        """Find the others, and make the folder ready; what the script is told of them."""
+        """Find the others, and make the folder ready. Returns what the script is told of them."""
         join, keeper = self._join, self._keeper
         if keeper.program is not None and not self._relay.keeps(join):
             self._kill()
@@ -132,7 +133,8 @@ class Membership:
         return told | {ADDRESS_VARIABLE: self._relay.address}
 
     def _exchange(self, own: Offer) -> list[Offer]:
-        """Those of all ranks, however long they take: the coordinator decides what is too long."""
+        """Collect the offers of all ranks, however long they take: the coordinator decides what is
+        too long."""
         join, around = self._join, self._around
         prefix = rendezvous_prefix(join.generation)
         keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]

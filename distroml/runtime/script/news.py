@@ -24,7 +24,7 @@ class _News(Struct, frozen=True, tag=True, array_like=True):
 
 
 class Started(_News, frozen=True):
-    """An interpreter has loaded what tells all this."""
+    """An interpreter has loaded the reporting hooks."""
 
     pid: int
 
@@ -40,7 +40,7 @@ class Meets(_News, frozen=True):
 
 
 class Met(_News, frozen=True):
-    """It no longer does."""
+    """It has returned from ``init_process_group``."""
 
 
 class Stepped(_News, frozen=True):
@@ -48,7 +48,7 @@ class Stepped(_News, frozen=True):
 
     monotonic_s: float
     step: _Step | None = None
-    """Of the first one, where the optimizer knows which one it was."""
+    """For the first step, its number, if the optimizer knows it."""
     pid: int = 0
 
 

@@ -29,11 +29,11 @@ BUSY_SHARE = 0.03
 BUSY_BYTES = 64 * 1024
 """Read or written between two looks."""
 LAST_BEGINNING_S = 600.0
-"""So long after its last step or output, work that begins no longer counts as an evaluation."""
+"""This long after its last step or output, work that begins no longer counts as an evaluation."""
 
 
 class Observer:
-    """Of one rank in one generation, from before the script is let go.
+    """Observes one rank in one generation, from before the script is released.
 
     Args:
         reads: whether metrics are taken from its lines and files; rank 0 speaks for all.
@@ -65,7 +65,7 @@ class Observer:
             self._program = None
 
     def last_step_s(self) -> float | None:
-        """When (monotonic) its optimizer last made a step, as of this moment; for any thread."""
+        """When (monotonic) its optimizer last made a step, as of this moment; thread-safe."""
         self._hear()
         return self.progress.last_step_s
 
@@ -77,7 +77,7 @@ class Observer:
     def look(self, standby: Iterable[int], *, final: bool = False) -> None:
         """Bring the progress up to date; with ``final``, however long that takes."""
         now_s = time.monotonic()
-        # Read first: the steps after which these were written have then been told.
+        # Read these first, so that the steps that preceded them have already been reported.
         found = {source: reader.read(final=final) for source, reader in self._readers.items()}
         with self._lock:
             self._hear()
@@ -105,7 +105,8 @@ class Observer:
             self._advanced_s = now_s
         # A thread that works now and then must not begin a new evaluation each time, for ever.
         may = self.evaluating or now_s - self._advanced_s < LAST_BEGINNING_S
-        # Where steps are seen, computing without any has the limit of an evaluation: NCCL waits by spinning.
+        # If steps are counted, CPU use without steps gets an evaluation's time limit, because NCCL
+        # waits by spinning.
         self.evaluating = may and busy and progress.counted and progress.step == self._step
         self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)
         self.busy_s = now_s if busy else self.busy_s

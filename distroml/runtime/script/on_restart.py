@@ -1,4 +1,5 @@
-"""The words that a script gets when it starts again, with the newest of its saves where it must be told which one."""
+"""The arguments added when a script restarts, with its newest save filled in if it needs
+one named."""
 
 from __future__ import annotations
 
@@ -10,7 +11,8 @@ from distroml.spec_scripts import command_of
 
 
 def restart_words(on_restart: str, folder: Path) -> list[str]:
-    """A word with ``*``, also behind ``name=``, becomes its match with the highest number. Without a match there are no words."""
+    """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a
+    match there are no words."""
     words = []
     for word in command_of(on_restart, "on_restart"):
         if "*" in word:

@@ -51,7 +51,7 @@ class Orders:
         self._ring()
 
     def wait_for_join(self, after: int) -> Join:
-        """The newest generation behind ``after`` that is not over, once there is one."""
+        """The newest generation later than ``after`` that is not over, once there is one."""
 
         def found() -> bool:
             newest = self._newest
@@ -93,6 +93,6 @@ class Orders:
 
 
 def _generation_of(key: str) -> int:
-    """Of a key such as ``g12/v2/0/3``."""
+    """The generation of a key such as ``g12/v2/0/3``."""
     number = key.partition("/")[0].removeprefix("g")
     return int(number) if number.isdigit() else 0

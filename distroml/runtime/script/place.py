@@ -1,4 +1,4 @@
-"""Where a rank is to be met: the addresses that it offers in a generation.
+"""The rendezvous addresses that a rank offers in a generation.
 
 Rank 0's worker keeps torch's store, not its script: whichever rank ends first, the others can still use it. Every rank also has a
 port to itself, for frameworks that make their own server: the worker holds it, and lets its script listen there as well.
@@ -27,9 +27,9 @@ class Offer(Struct, frozen=True, array_like=True):
     address: str
     """``host:port`` that it has to itself."""
     store: str
-    """That of torch's store; empty where another rank's worker has it."""
+    """The address of torch's store; empty if another rank's worker has it."""
     saves: Saves
-    """Those that it knows of."""
+    """The saves that it knows of."""
     survivor: bool
     """Whether its script has stayed, with its state."""
 

@@ -1,7 +1,7 @@
-"""Processes that a worker has started, and theirs: found and ended as a whole, whatever they have made of themselves.
+"""Finds and kills all descendants of a worker, even those that have detached.
 
-Killing a process group misses who has left it. This process takes over the orphans below it instead, so all are its
-descendants, and none of them is overlooked.
+Killing a process group misses processes that have left it. This process takes over the orphans
+below it instead, so all are its descendants, and none of them is overlooked.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def send(pids: Iterable[int], number: int) -> None:
 
 
 def reap(pids: Iterable[int]) -> None:
-    """Let go of those that have ended and are children of this process."""
+    """Reap those that have ended and are children of this process."""
     for pid in pids:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
@@ -132,7 +132,7 @@ def _listed_children(pid: int) -> list[int]:
 
 
 def _status(pid: int) -> list[bytes]:
-    """The fields of ``/proc/PID/stat`` behind the name; none where the process is gone."""
+    """The fields of ``/proc/PID/stat`` after the name; empty if the process is gone."""
     return _read(Path(f"/proc/{pid}/stat")).rpartition(b") ")[2].split()
 
 

@@ -27,7 +27,7 @@ _PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
 
 
 class Launch(Struct, frozen=True):
-    """All that a process is started with, but for what is new in each generation."""
+    """All that a process is started with, except what is new in each generation."""
 
     command: list[str]
     environment: dict[str, str]
@@ -81,7 +81,7 @@ class Program:
         return self.file("error.json")
 
     def start(self, generation: int, late: Mapping[str, str], words: Sequence[str] = ()) -> None:
-        """Have it be a rank of a generation: let it go on where it stands by, or else run it.
+        """Make it a rank of a generation: release it if it is on standby, or else start it.
 
         Raises:
             InvalidSpec: there is no such command or file.
@@ -132,7 +132,7 @@ class Program:
         set_expendable(self.pid, True)
 
     def news(self) -> list[News]:
-        """What it has told since the last call."""
+        """What it has reported since the last call."""
         self.listen()
         told, self._unheard = self._unheard, []
         return told
@@ -149,7 +149,7 @@ class Program:
                 self.waits_before = one.before
 
     def exit_code(self) -> int | None:
-        """As of ``subprocess``; None while it runs."""
+        """As in ``subprocess``; None while it runs."""
         if self._exit_code is None:
             with contextlib.suppress(ChildProcessError):
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -198,7 +198,7 @@ def _become_standby() -> None:
 
 
 def _first_line(launch: Launch) -> bytes | None:
-    """Of the file that is run; None where there is no such file."""
+    """The first line of the file that is run; None if there is no such file."""
     name = launch.command[0]
     found = name if os.sep in name else shutil.which(name, path=launch.environment.get("PATH"))
     with contextlib.suppress(OSError), (launch.folder / (found or "")).open("rb") as file:
@@ -207,7 +207,8 @@ def _first_line(launch: Launch) -> bytes | None:
 
 
 def _is_python(launch: Launch) -> bool:
-    """A shell that ends with ``exec python`` is not: nothing would hold back what it does before."""
+    """Whether the command is Python from the start. A shell that ends with ``exec python`` is not:
+    nothing would hold back what it does before."""
     first = _first_line(launch) or b""
     named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
     return any(_PYTHON.match(os.path.basename(word)) for word in (launch.command[0], *named))

@@ -33,7 +33,7 @@ class Source(IntEnum):
 
 
 class ScriptProgress:
-    """Of one rank in one generation.
+    """The progress of one rank in one generation.
 
     Args:
         saves: at which steps the ranks last saved files, as far as a worker saw it.
@@ -44,7 +44,7 @@ class ScriptProgress:
         self.step = 0
         self.saves = dict(saves or {})
         self.resume_step: int | None = None
-        """From where it went on; None where nothing shows that."""
+        """The step that it resumed from; None if unknown."""
         self.stepped_s: float | None = None
         """When (monotonic) it made its first step."""
         self.last_step_s: float | None = None
@@ -71,7 +71,7 @@ class ScriptProgress:
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
 
     def hear(self, told: Iterable[News], now_s: float) -> None:
-        """Take what the script's processes have told."""
+        """Take what the script's processes have reported."""
         for one in told:
             match one:
                 case Stepped():
@@ -97,7 +97,7 @@ class ScriptProgress:
                 self._add(source, one.step, one.values, now_s)
 
     def follow(self, step: int, stepped_s: float | None) -> None:
-        """Take the word of a loop that counts for itself (``distroml.elastic``)."""
+        """Take the step from a loop that counts for itself (``distroml.elastic``)."""
         self.step, self.counted, self._met, self._restarted = step, True, True, False
         self.stepped_s = self.stepped_s or stepped_s
 

@@ -1,4 +1,5 @@
-"""A worker's line to a script that uses ``distroml.elastic``, and so stays from one generation to the next.
+"""A worker's connection to a script that uses ``distroml.elastic``, and so stays from one
+generation to the next.
 
 The agent's orders go to the script once it may act on them, and its rendezvous keys go to the agent. Nothing that the agent's
 thread calls here waits for the script, which may be stopped.
@@ -61,16 +62,16 @@ class Relay:
         self._link, self._ring = link, ring
         self._welcome = Welcome(handover_path=str(folder / HANDOVER_FILE))
         self.address = f"distroml-relay-{secrets.token_hex(8)}"
-        """Of an abstract Unix socket."""
+        """The name of an abstract Unix socket."""
         self.progress: Progress | None = None
-        """The newest of the generation that was begun last."""
+        """The newest progress in the generation that was begun last."""
         self._changed = threading.Condition()
         self._sender = ThreadPoolExecutor(1, "relay-write")
         self._script: Channel | None = None
         self._waiting: Waiting | None = None
         self._join: Join | None = None
         self._keys: list[RendezvousKeys] = []
-        """Of the newest generation; the agent sends them behind its ``Join``, each once."""
+        """The newest generation's keys; the agent sends them after its ``Join``, each once."""
         self._joined = self._over = self._vacated = 0
         """Generations: the one that the script was told to join, the newest that is over, and that is to end in order."""
         self._stop = False
@@ -116,7 +117,7 @@ class Relay:
             self._admit()
 
     def await_parked(self, generation: int, timeout_s: float) -> bool:
-        """Call the script out of a generation; whether it waits for the next one within that time."""
+        """Call the script out of a generation, and return whether it parks within the timeout."""
         with self._changed:
             self._end(generation)
             self._changed.wait_for(lambda: self._waiting or not self.attached, timeout_s)

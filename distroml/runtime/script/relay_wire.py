@@ -67,7 +67,7 @@ class Channel:
         self._sending = threading.Lock()
 
     def send(self, message: FromScript | ToScript) -> None:
-        """For any thread."""
+        """Send a message. Thread-safe."""
         body = msgspec.msgpack.encode(message)
         with self._sending, contextlib.suppress(OSError):
             self._connection.sendall(HEADER.pack(len(body)) + body)

@@ -18,13 +18,14 @@ from distroml.runtime.script.processes import own_memory_bytes, send
 from distroml.runtime.script.programs import Launch, Program
 
 AFTER_STEP_S = 0.5
-"""It starts so long after the script's first step, so as not to slow down that of another rank."""
+"""It starts this long after the script's first step, so as not to slow down that of another
+rank."""
 AFTER_IMPORTS_S = 3.0
-"""Or, where no steps are seen, after the script has imported nothing for so long."""
+"""Or, if no steps are seen, after the script has imported nothing for this long."""
 BEFORE_MEETING_S = 15.0
 """The same for a script that uses torch and has not met the other ranks: it is probably still starting."""
 MAX_STARTS = 3
-"""In one generation, where it is killed: for want of memory, perhaps."""
+"""Limit on its starts per generation if it keeps being killed, for example for lack of memory."""
 _NOT_READY = "its standby process was not ready yet"
 
 
@@ -71,7 +72,8 @@ class Reserve:
             self._why_none = _NOT_READY
 
     def take(self, launch: Launch) -> tuple[Program | None, str]:
-        """The process, if it was started as the next one is to be; and why the start is cold, or nothing."""
+        """The standby process, if it matches the next launch, and the reason if the start
+        is cold."""
         if self._program is not None:
             self._look(self._program)
         if self._program is not None and (why := _difference(self._program.launch, launch)):

@@ -15,7 +15,7 @@ from distroml.runtime.script.observer import Observer
 
 
 class Status:
-    """Tells changes of phase and marks at once, and all else as the link finds time.
+    """Reports changes of phase and marks at once, and all else as the link finds time.
 
     Args:
         left_at: when this worker had left the generation before.
@@ -31,18 +31,19 @@ class Status:
         link.phase(self.position, self._marks)
 
     def mark(self, **marks: object) -> None:
-        """Note stages of a recovery, to be told with the next phase."""
+        """Note stages of a recovery, to be reported with the next phase."""
         self._marks = replace(self._marks, **marks)
 
     def prepares(self) -> None:
-        """Packages or files are on their way; those who get them have limits of their own."""
+        """Report that packages or files are being fetched; those steps have their own time
+        limits."""
         lasted_s = int(time.monotonic() - self._began_s)
         self._tell(self.position._replace(signs_of_life=lasted_s), self._marks)
 
     def runs(
         self, observer: Observer, loop: Progress | None, standby: Standby | None, *, joins: bool
     ) -> None:
-        """Tell where the script is.
+        """Report the script's position.
 
         Args:
             loop: what ``distroml.elastic`` has last said in this generation.

@@ -1,4 +1,5 @@
-"""``distroml.log``: what a script says of itself by its own choice. Runs in the script's process, and needs no torch."""
+"""``distroml.log``: metrics that a script reports explicitly. Runs in the script's process, and
+needs no torch."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ def log(
         step: by default the number of steps that the optimizer has made.
 
     Raises:
-        DistroMLError: a value is not one number, or the step is no whole number from 0 on.
+        DistroMLError: a value is not one number, or the step is not a non-negative integer.
     """
     metrics = as_metrics(values, "distroml.log") | as_metrics(more, "distroml.log")
     number = None if step is None else _checked(step)

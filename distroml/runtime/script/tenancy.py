@@ -1,4 +1,5 @@
-"""Sees to it that processes of two generations never run at once in one folder, whoever has died or been forgotten.
+"""Ensures that processes of two generations never run at once in one folder, whoever has died or
+been forgotten.
 
 Each start of a script has a directory, and its worker holds a lock on that. A worker removes it when all processes of that start are
 gone. So a directory without a lock is what a dead worker left: its processes are found by their mark, and killed. One with a lock

@@ -1,8 +1,9 @@
 """Stops a standby process before the first thing that others could see, or that may be different when its turn comes.
 
-It may import, compute, and read its own code. It waits at the gate before it writes, reads anything else, asks where the other
-ranks are, uses the network or a GPU, starts a process, or trains. What libraries do outside of the run's folder while they are
-imported is their own matter: they probe and fill caches, and a process that waited there would save nothing.
+It may import, compute, and read its own code. It waits at the gate before it writes, reads anything
+else, asks where the other ranks are, uses the network or a GPU, starts a process, or trains. What
+libraries do outside of the run's folder while they are imported is allowed: they probe and fill
+caches, and a process that waited there would save nothing.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class _Arguments(list):  # type: ignore[type-arg]
 
 
 class Fence:
-    """All around a standby process, until its gate opens."""
+    """Intercepts a standby process's effects until its gate opens."""
 
     def __init__(self, gate: Gate, imports: Imports) -> None:
         self._gate, self._imports = gate, imports
@@ -158,7 +159,8 @@ class Fence:
 
     def _watch_lookups(self, name: str) -> None:
         look = getattr(os, name)
-        # Like the built-in function, and unlike one of Python, a partial becomes no method in a class.
+        # Like the built-in function, and unlike a Python function, a partial is not bound as a
+        # method in a class.
         watched = functools.update_wrapper(functools.partial(self._before_lookup, look), look)
         for able in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
             if look in able:

@@ -114,7 +114,7 @@ class Gate:
 
 
 def _signature(path: str) -> object:
-    """What differs once a file has changed. Of a directory it only counts that there is one."""
+    """A value that changes when a file does. For a directory only its existence counts."""
     try:
         found = _stat(path)
     except (OSError, ValueError):

@@ -16,7 +16,7 @@ PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
 
 
 class Line:
-    """The writing end. Where nobody reads, nothing is told: the script never fails for that."""
+    """The writing end. Without a reader, messages are dropped; the script never fails for that."""
 
     def __init__(self, directory: str) -> None:
         self._pipe: int | None = None

@@ -1,4 +1,4 @@
-"""What a script's process tells of itself without being asked to: its steps, and that it meets the other ranks."""
+"""What a script's process reports automatically: its steps, and that it meets the other ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .gate import Gate
 
 current: Rank | None = None
-"""Of this process, if a worker started it."""
+"""This process's rank, if a worker started it."""
 
 
 def install() -> None:

@@ -51,7 +51,7 @@ def body_size(header: bytes) -> int:
 
 
 def decode_event(body: bytes) -> Event | None:
-    """The event behind a header; None for one without scalars, such as an image.
+    """The event after a header; None for one without scalars, such as an image.
 
     Raises:
         Damaged: it cannot be decoded, or the checksum does not fit.

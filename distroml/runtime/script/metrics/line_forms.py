@@ -45,7 +45,7 @@ _RESULT: Final = re.compile(r"[a-z]*loss|acc|accuracy|ppl|perplexity|reward")
 _SETTING: Final = re.compile(
     r"scale|weight|coeff?|factor|lambda|alpha|beta|threshold|target|steps|interval|every|best|use|grad"
 )
-"""Words by which ``loss_scale`` or ``grad_acc`` is no result."""
+"""Words that mark a name such as ``loss_scale`` or ``grad_acc`` as a setting, not a result."""
 _STEP_NAMES: Final = ("global_step", "step", "train_step", "iteration", "iter", "iter_num")
 _NOT_METRIC: Final = re.compile(
     r"batch|batch_idx|it|rank|local_rank|gpu|cuda|pid|worker|v_num|timestamp|info|debug|.*\.py"

@@ -19,7 +19,7 @@ MAX_LINE_BYTES = 4096
 
 
 class LineReader:
-    """Reads what is appended to a log behind ``offset``."""
+    """Reads what is appended to a log after ``offset``."""
 
     def __init__(self, log_path: Path | str, offset: int) -> None:
         self._path = Path(log_path)
@@ -61,7 +61,8 @@ class LineReader:
         return data
 
     def _checked(self, reading: Reading) -> Reading:
-        """Without its step, once it has turned out that the script counts anew in each epoch."""
+        """Drop a reading's step once it has turned out that the script counts anew in each
+        epoch."""
         if reading.step is None or "epoch" not in reading.values:
             return reading
         self._steps_are_per_epoch |= reading.step < self._last_step

@@ -25,7 +25,7 @@ MAX_ENTRIES = 500
 MAX_RECORDS = 1000
 """Records that one call reads."""
 FINAL_FACTOR = 100
-"""How many times as much the last call does."""
+"""Multiplier of these limits for the final call."""
 MAX_RECORD_BYTES = 16 * 1024
 """A larger record holds an image or a graph, and is passed over unread."""
 MAX_FILES = 128
@@ -69,7 +69,7 @@ class EventReader:
 
     def _new_records(self) -> Iterator[tuple[Path, Event | None]]:
         for path in sorted(self._offsets):
-            # Behind a damaged header no record can be found: the file stays where it is.
+            # After a damaged header no record can be found: the file stays where it is.
             with contextlib.suppress(OSError, Damaged):
                 for end, event in _records(path, self._offsets[path]):
                     self._offsets[path] = end
@@ -85,7 +85,7 @@ class EventReader:
 
 
 def _records(path: Path, offset: int) -> Iterator[tuple[int, Event | None]]:
-    """The end and the event of each whole record behind ``offset``."""
+    """The end and the event of each whole record after ``offset``."""
     size = path.stat().st_size
     if size <= offset:
         return

@@ -202,7 +202,7 @@ class GradientSync:
         self._settle(index, number)
 
     def _came_too_often(self, index: int) -> DistroMLError:
-        """Handle an extra gradient for a bucket that was already sent; the expected count decides
+        """The error for an extra gradient whose bucket was already sent; the usual count decides
         when it is sent."""
         return DistroMLError(
             f"The gradients of '{self._followed[self._layout.parameters[index]]}' and its neighbours came more often in this "
