@@ -1,1 +1,1 @@
-"""Every path of the API, by noun; ``ROUTES`` is what ``app`` serves and ``openapi`` describes."""
+"""Every path of the API, by noun; ``app`` serves them and ``openapi`` describes them."""

@@ -279,9 +279,7 @@ class BlobDirectory:
             fcntl.flock(descriptor, how)
             yield
         finally:
-            fcntl.flock(
-                descriptor, fcntl.LOCK_UN
-            )  # a child forked meanwhile would keep holding it
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile would keep holding it
             os.close(descriptor)
 
 
