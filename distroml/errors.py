@@ -168,7 +168,7 @@ class CorruptCheckpoint(StoreError):
 
 
 class CheckpointAway(StoreError):
-    """Nobody who answers has a good copy of a file, and somebody who does not may have one."""
+    """No reachable node has a good copy of a file, but an unreachable one may."""
 
     slug, title, status = "checkpoint-away", "Checkpoint not reachable", 503
 
@@ -180,7 +180,7 @@ class FilesLost(StoreError):
 
 
 class FilesAway(StoreError):
-    """Nobody who answers has a job's code or one of its files, and somebody who does not may have it."""
+    """No reachable node has a job's code or one of its files, but an unreachable one may."""
 
     slug, title, status = "files-away", "Files not reachable", 503
 

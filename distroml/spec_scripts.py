@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
+_SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
+"""A line that is neither indented nor begins with an option."""
 _TOLD: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
     r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
@@ -47,6 +49,12 @@ def command_of(text: str, field: str = "script") -> list[str]:
         words = shlex.split(re.sub(r"(?<=\s)\\\r?\n", "", text))
     except ValueError as error:
         raise InvalidSpec(f"{field} cannot be read: {error}.", field=field) from None
+    if _SECOND_COMMAND.search(re.sub(r"""'[^']*'|"[^"]*"|\\\r?\n""", "_", text.strip())):
+        raise InvalidSpec(
+            f"{field} is one command, and its lines look like several. Put them in a shell script and run 'bash run.sh', "
+            "or end a line that goes on with a backslash.",
+            field=field,
+        )
     bare = _OPERATORS.intersection(text.split())  # in quotes it is meant as an argument
     if operator := next((word for word in words if word in bare), None):
         raise InvalidSpec(

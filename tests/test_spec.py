@@ -9,6 +9,7 @@ import pytest
 
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec import JobSpec, convert_spec, option_value, parse_spec
+from distroml.spec_scripts import command_of
 
 ISSUE_SPEC = b"""{"name":"mnist-ddp-demo","framework":"pytorch","model":"mlp","dataset":"synthetic",
      "resources":{"workers":4,"gpus_per_worker":0},
@@ -138,3 +139,27 @@ def test_a_whole_number_may_have_a_point_in_options_too() -> None:
     assert parse_spec(b'{"model_options": {"hidden": 64.0}}').model_options == {"hidden": 64}
     own = parse_spec(b'{"entrypoint": "a:B", "model_options": {"hidden": 64.0}}').model_options
     assert type(own["hidden"]) is float
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"script": "python a.py\npython b.py\n"}, "look like several"),
+        ({"script": "python a.py > out"}, "bash -c"),
+        ({"script": "python 'a.py"}, "cannot be read"),
+        ({"script": " "}, "is empty"),
+        ({"script": "a.py", "steps": 5}, "steps says nothing to a script"),
+        ({"script": "a.py", "env": {"RANK": 0}}, "set for each rank"),
+        ({"script": "a.py", "environment": "requirements.txt"}, "has no code"),
+        ({"on_restart": "--resume"}, "for jobs that have a script"),
+        ({"env": {"KEY": "1"}, "secrets": ["KEY"]}, "in both"),
+    ],
+)
+def test_what_a_script_would_not_heed_is_refused(fields, said) -> None:
+    with pytest.raises(InvalidSpec, match=said):
+        convert_spec(fields)
+
+
+def test_a_command_may_go_on_in_further_lines() -> None:
+    text = "python a.py \\\ndata\n--sep '|'\n  'two\nlines'\n"
+    assert command_of(text) == ["python", "a.py", "data", "--sep", "|", "two\nlines"]

@@ -26,6 +26,8 @@ from distroml.errors import InvalidRequest, NotFound, StoreError, Unavailable
 SAFETENSORS, TORCH = ".safetensors", ".pt"
 MAX_SHOWN_TENSORS = 200
 
+_NONE = "No checkpoint is committed yet. For what a script saves, see 'distroml files'."
+
 checkpoint = App(
     name="checkpoint",
     help="List, show, verify, save, export, import and remove checkpoints.",
@@ -70,7 +72,7 @@ def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
             )
             for row in page["checkpoints"]
         ),
-        empty="No checkpoint is committed yet.",
+        empty=_NONE,
         right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "METRIC"),
     )
     return 0
@@ -156,7 +158,7 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
                 for one in results
                 for row in one["files"]
             ),
-            empty="No checkpoint is committed yet.",
+            empty=_NONE,
             right=("STEP", "SIZE"),
         )
     bad = [str(one["step"]) for one in results if not one["ok"]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import platform
 import tempfile
 from collections.abc import Mapping
@@ -46,7 +47,7 @@ async def _files(client: AsyncClient, job_id: str) -> dict[str, str]:
         for number, file in enumerate((await client.files(job_id))["files"]):
             target = Path(folder, str(number))
             await client.download_file(job_id, file["path"], target)
-            found[file["path"]] = target.read_text()
+            found[file["path"]] = await asyncio.to_thread(target.read_text)
     return found
 
 

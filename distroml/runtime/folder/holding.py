@@ -79,6 +79,14 @@ class Held:
         self.stamp = self._stamp()
         return True
 
+    def portable_link(self, path: str) -> str:
+        """The link's target, relative if it lies in the folder in which this is ``path``: another node has that elsewhere."""
+        root = self._path.parents[path.count("/")]
+        for known_as in (root.absolute(), root.resolve()):
+            if Path(self.link).is_relative_to(known_as):
+                return os.path.relpath(self.link, (known_as / path).parent)
+        return self.link
+
     def _stamp(self) -> Stamp:
         return stamp_of(os.fstat(self.descriptor))
 

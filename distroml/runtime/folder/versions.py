@@ -35,7 +35,7 @@ class Versions:
         stamp = file.stamp
         if file.link:
             file.link.encode()  # raises for what no tree can hold
-            return Entry(path=path, link=file.link, modified_ns=stamp.modified_ns)
+            return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)
         if shutil.disk_usage(self._own.root).free < RESERVE_BYTES + 2 * stamp.size_bytes:
             raise OSError(
                 errno.ENOSPC, f"the disk has no room for a copy of its {stamp.size_bytes:,} bytes"

@@ -23,14 +23,21 @@ _NOT_COMPILED: Final = re.compile(
 )
 """What Python prints in place of a traceback where it cannot read the script itself."""
 MAX_LINE_BYTES = 300
-_NO_MODULE: Final = (
-    ". Name a package in a requirements file (--environment) or install it on all nodes; "
-    "a module of your own must be among the files that are submitted"
-)
-_SYNTAX: Final = (
-    f". If it runs for you, note that 'python' is Python {platform.python_version()} on this node; "
-    "the command may name another one"
-)
+MAX_ADVISED_BYTES = 200
+"""Length of an error that advice follows; a job's reason has room for both."""
+_ADVICE: Final = {
+    r"ModuleNotFoundError": (
+        "Install the package on all nodes, or name it in a requirements file (--environment, which serves the command "
+        "'python'); a module of your own must be among the files that are submitted"
+    ),
+    r"SyntaxError": (
+        f"If it runs for you, note that 'python' is Python {platform.python_version()} on this node; "
+        "the command may name another one"
+    ),
+    r"FileNotFoundError.*: '[^/]": "If the submit left it out, a line '!PATH' in .distromlignore sends it along",
+    r".*(EADDRINUSE|[Aa]ddress already in use)": "A script that starts its own ranks needs --workers 1",
+}
+"""By the beginning of an error."""
 
 
 def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
@@ -43,10 +50,8 @@ def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramE
     error, traceback = _recorded(error_file)
     if not error and exit_code in (1, -signal.SIGABRT):  # Gloo's threads abort a Python that ends
         error, traceback = last_traceback(output)
-    if error.startswith("ModuleNotFoundError"):
-        error += _NO_MODULE
-    elif error.startswith("SyntaxError"):
-        error += _SYNTAX
+    if advice := next((text for start, text in _ADVICE.items() if re.match(start, error)), None):
+        error = f"{clip(error, MAX_ADVISED_BYTES)}. {advice}"
     said = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
     return ProgramEnd(
         last_line="" if said.startswith("distroml: ") else clip(said, MAX_LINE_BYTES),

@@ -117,10 +117,10 @@ class Reserve:
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.file(line.HELD_OUTPUT)))
             self._give_up(f"its standby process ended by itself: {error or f'code {exit_code}'}")
-        elif not was_ready:
+        else:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
-            if ready:
+            if ready and not was_ready:
                 _remark(
                     f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
                     f"{program.waits_before}"

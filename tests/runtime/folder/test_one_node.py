@@ -271,3 +271,12 @@ def test_a_script_that_fails_leaves_its_files(
         rank.kill()
         rank.folder.leave_failed()
         assert report.items() <= world.committed.items()
+
+
+def test_an_absolute_link_within_the_folder_holds_on_another_node(world: World) -> None:
+    (rank,) = world.start("a")
+    rank.write({"out/model.bin": "1"})
+    rank.do("os.symlink(os.path.abspath('out/model.bin'), 'out/last.bin')")
+    rank.finish()
+    (rank,) = world.restart("b")
+    assert str((rank.folder.path / "out/last.bin").readlink()) == "model.bin"

@@ -170,6 +170,21 @@ def test_it_imports_ahead_but_not_past_a_variable_that_the_script_sets(scene, ca
     assert capfd.readouterr().out == first == "early None\nown None\ntuned set\n"
 
 
+def test_it_keeps_up_with_what_the_running_script_imports_later(scene):
+    (scene.site / "late.py").write_text("print('imported')")
+    running = scene.program(
+        "import os, time\nwhile not os.path.exists('go'): time.sleep(0.02)\nimport late"
+    )
+    running.start(1, LATE)
+    until(running.file("imports").exists, "the script runs")
+    program = Program(running.launch, scene.root / "programs")
+    scene.programs.append(program)
+    program.stand_by(running, ["train.py"])
+    until(lambda: program.listen() or program.waits_before, "the standby process waits")
+    (scene.folder / "go").touch()
+    until(lambda: program.file("output").read_text() == "imported\n", "it has imported that too")
+
+
 def test_one_that_is_released_on_its_way_is_heard_from_then_on(scene, capfd):
     before = scene.run(scene.program(""))
     program = scene.program("import time\nwhile True: print('here'); time.sleep(0.05)")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import shutil
 import stat
 import sys
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     from .imports import Imports
     from .line import Line
+
+LOOK_S = 1.0
 
 _stat = os.stat  # the fence replaces it
 
@@ -63,21 +66,28 @@ class Gate:
         is_main = threading.current_thread() is threading.main_thread()
         if run_ahead and is_main and not self._ran_ahead and not callers.is_importing():
             self._ran_ahead = True
-            self._imports.run_ahead(self._noted_imports(), lambda: self._closed)
+            self._import_while_waiting(before)
         self._own.busy = True
         with self._turn:
             if self._closed:
                 self._line.tell("Waits", before[:200])
                 self._open(*self._released())
 
-    def _noted_imports(self) -> bytes:
-        descriptor = self.orders["imports"]
-        notes = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-        os.close(descriptor)
-        return notes
+    def _import_while_waiting(self, before: str) -> None:
+        """Import what the running script imports, now and later, until the release."""
+        notes, done_bytes = self.orders["imports"], -1
+        release = select.poll()
+        release.register(self._descriptor, select.POLLIN)
+        while not release.poll(0 if done_bytes < 0 else 1000 * LOOK_S):
+            size_bytes = os.fstat(notes).st_size
+            if size_bytes != done_bytes:
+                done_bytes = size_bytes
+                self._imports.run_ahead(os.pread(notes, size_bytes, 0), lambda: not release.poll(0))
+                self._line.tell("Waits", before[:200])
+        os.close(notes)
 
     def _released(self) -> tuple[dict[str, str], list[str]]:
-        with open(self._descriptor, "rb") as pipe:
+        with open(self._descriptor, "rb", closefd=False) as pipe:
             told = pipe.read()
         if not told:
             os._exit(0)  # exit handlers could have effects

@@ -36,6 +36,7 @@ class Imports:
         self._hooks: dict[str, list[Callable[[Any], None]]] = {}
         self._finding: set[str] = set()
         self._noted: set[str] = set()
+        self._tried: set[str] = set()
         self._variables_set = 0
         self._notes: int | None = None
         self._pid = os.getpid()
@@ -73,7 +74,8 @@ class Imports:
             name, _, stage = line.partition(" ")
             if not goes_on():
                 return
-            if name not in sys.modules:
+            if name not in sys.modules and name not in self._tried:
+                self._tried.add(name)
                 with contextlib.suppress(
                     Exception
                 ):  # it failed there too, or will say so in its turn

@@ -90,6 +90,10 @@ class Rank:
     def _meet(self, meet: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._wait("calls init_process_group")
         self._line.tell("Meets")
+        if os.environ.get("JAX_NUM_PROCESSES", "1") != "1" and _is_started_by_script():
+            sys.stderr.write(
+                "distroml: this script starts its own ranks, and each worker runs all of them; you probably want --workers 1\n"
+            )
         try:
             return meet(*arguments, **named)
         finally:
@@ -127,15 +131,24 @@ class Rank:
         self._stepped.add(id(optimizer))
 
 
+def _is_under_torchrun() -> bool:
+    return os.environ.get("TORCHELASTIC_RUN_ID") != os.environ.get("DISTROML_JOB_ID")
+
+
+def _is_started_by_script() -> bool:
+    import multiprocessing
+
+    return _is_under_torchrun() or multiprocessing.parent_process() is not None
+
+
 def _create_store(
     create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
 ) -> Any:
     """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
     store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
-    under_torchrun = os.environ.get("TORCHELASTIC_RUN_ID") != os.environ.get("DISTROML_JOB_ID")
     if str(port) == store_port:
         host = store_host.strip("[]")  # also if the script says "localhost"
-    elif not under_torchrun:
+    elif not _is_under_torchrun():
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     return create(host, port, *more, **named)
 

@@ -36,6 +36,8 @@ _PAIR: Final = re.compile(
 )
 _EVALUATION: Final = re.compile(r"\W*(test|val|valid|validation|eval|evaluation)(?: \w+){0,2}:")
 """A heading such as ``Test set:``, after which ``loss`` is not that of training."""
+_SOURCE_CODE: Final = re.compile(r"(\[rank\d+\]: )? {4}\S.*\.\w+\(")
+"""A call in a traceback."""
 _CONFIGURATION: Final = re.compile(
     r"(?:namespace|config|configuration|args|arguments|hparams|hyperparameters|overriding)[\"']? ?[(:={]"
     r"|^\s*(?:#|--)|(?:error|warning): "
@@ -64,7 +66,7 @@ class _Value(NamedTuple):
 def parse_line(line: str) -> Reading | None:
     """The metrics in a line, with names in lower case; None where it has none."""
     text = _COLOUR.sub("", line).lower()
-    if _CONFIGURATION.search(text):
+    if _CONFIGURATION.search(text) or _SOURCE_CODE.match(text):
         return None
     if bar := _BAR.match(text):
         text = text[bar.end() :]

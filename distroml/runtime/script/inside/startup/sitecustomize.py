@@ -6,6 +6,8 @@ import importlib.util
 import os
 import sys
 
+OLDEST = (3, 8)
+
 
 def _load() -> None:
     here = os.path.dirname(__file__)
@@ -13,7 +15,12 @@ def _load() -> None:
     package = importlib.machinery.ModuleSpec("_distroml_inside", None, is_package=True)
     package.submodule_search_locations = [os.path.dirname(here)]
     sys.modules[package.name] = importlib.util.module_from_spec(package)
-    importlib.import_module("_distroml_inside.rank").install()
+    if sys.version_info[:2] >= OLDEST:
+        importlib.import_module("_distroml_inside.rank").install()
+    else:
+        sys.stderr.write(
+            "distroml: this Python is older than 3.8, so steps are not counted and no process stands by; use a newer one\n"
+        )
 
     hidden = importlib.machinery.PathFinder.find_spec(__name__)
     if hidden is not None and hidden.loader is not None:
