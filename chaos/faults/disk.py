@@ -199,7 +199,15 @@ async def stale_directory(strike: Strike) -> Inflicted:
 
 
 def _not_to_be_copied(directory: str, names: list[str]) -> list[str]:
-    return [name for name in names if name == RAFT or name.endswith(_SOCKETS_AND_LOCKS)]
+    return [
+        name
+        for name in names
+        if name == RAFT or name.endswith(_SOCKETS_AND_LOCKS) or _is_channel(Path(directory, name))
+    ]
+
+
+def _is_channel(path: Path) -> bool:
+    return path.is_fifo() or path.is_socket()
 
 
 async def _off(strike: Strike, node: ChaosNode) -> None:
