@@ -1,4 +1,4 @@
-"""In the manner of Hugging Face's ``run_clm.py``: resumes from the highest ``checkpoint-N``, whether it is whole or not."""
+"""In the manner of Hugging Face's Trainer examples: resumes from the highest ``checkpoint-N``, whether it is whole or not."""
 
 import os
 
