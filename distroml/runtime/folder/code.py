@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -16,7 +17,7 @@ from distroml.runtime.folder.union import Entries, by_path, parents_of
 from distroml.trees import Entry, name_of
 
 MAX_FETCHES = 8
-"""Limit on refetches. Each replaces one damaged blob, which is detected only when it is read."""
+"""Limit for one blob. Damage is detected only when a blob is read, so many may be fetched one after the other."""
 
 _T = TypeVar("_T")
 
@@ -54,12 +55,15 @@ def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
 
 def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
     """The result of ``read``, which is tried again after ``fetch`` if a blob is missing."""
-    for _ in range(MAX_FETCHES):
+    fetches: Counter[str] = Counter()
+    while True:
         try:
             return read()
-        except MissingBlob:
-            fetch()
-    return read()
+        except MissingBlob as missing:
+            fetches[str(missing)] += 1
+            if fetches[str(missing)] > MAX_FETCHES:
+                raise
+        fetch()
 
 
 def place(entry: Entry, root: Path, blobs: BlobDirectory, *, in_place: bool = False) -> None:

@@ -11,6 +11,7 @@ import os
 import socket
 from collections import deque
 from pathlib import Path
+from typing import NoReturn
 
 from distroml.errors import DistroMLError
 from distroml.reports import WorkerFailure, WorkerOutcome, kind_of
@@ -45,20 +46,17 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
         heir: where the last message is left, in case this process ends before it has sent it.
     """
     worker = ScriptWorker(plan)
-    last: Finished | Failed
     try:
-        last, code = worker.live(), 0
+        worker.live()
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
-        last, code = Failed(failure=_failure(error), step=worker.step), FAILED_EXIT
+        last = Failed(failure=_failure(error), step=worker.step)
     with contextlib.suppress(StillThere):  # the next generation waits for it, and names it
         end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)
     worker.link.flush()
-    if code == 0:
-        worker.stay()
-    return code
+    return FAILED_EXIT
 
 
 class ScriptWorker:
@@ -84,8 +82,11 @@ class ScriptWorker:
         """Steps that its script has completed, as far as is known."""
         return self._membership.progress.step if self._membership is not None else 0
 
-    def live(self) -> Finished:
-        """Until the script has done its work, or was stopped.
+    def live(self) -> NoReturn:
+        """Take part in generations until the agent ends this process.
+
+        It stays when its script has finished: other ranks may need its store, a restarted agent its outcome, and the
+        generation may have failed meanwhile.
 
         Raises:
             Exception: the script cannot be started.
@@ -103,14 +104,13 @@ class ScriptWorker:
             self._membership = membership = Membership(join, around, self._left_at, saves)
             end = membership.live()
             if isinstance(end, WorkerOutcome):
-                return Finished(generation=generation, outcome=end)
-            membership.leave()
+                self.link.send(Finished(generation=generation, outcome=end))
+                self._orders.wait_for_join(after=generation)
+                membership.leave()
+            else:
+                membership.leave()
+                self._part(generation, end)
             saves = membership.progress.saves
-            self._part(generation, end)
-
-    def stay(self) -> None:
-        """Wait until the agent ends this process: other ranks may need its store, and a restarted agent its outcome."""
-        self._orders.wait_for_join(after=self._join.generation if self._join else 0)
 
     def send(self, message: Rendezvous, /) -> None:
         """Take a key from the relay's thread."""

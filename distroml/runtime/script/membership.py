@@ -87,7 +87,7 @@ class Membership:
         self.progress = ScriptProgress(saves, restarted=join.generation > 1)
 
     def live(self) -> WorkerOutcome | Left:
-        """Until the script is done, has failed, or is to stop. After ``Left``, call ``leave``.
+        """Until the script is done, has failed, or is to stop. Call ``leave`` before the next one.
 
         Raises:
             DistroMLError: it cannot be started.
@@ -96,6 +96,7 @@ class Membership:
         try:
             return self._watch(*self._start(self._meet()))
         except _Stopped:
+            self._kill()  # an installer, perhaps
             return self._outcome(stopped=True)
         except NotMet as error:
             return Left(str(error))

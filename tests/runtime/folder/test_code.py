@@ -58,3 +58,12 @@ def test_an_adapter_gets_its_code_whatever_became_of_files_and_blobs(world: Worl
     world.copies["a"].own.path(name_of(b"train")).write_text("wrong")
     code = unpack_code(rank.plan, rank, bounded())
     assert {path: (code / path).read_text() for path in CODE} == CODE
+
+
+def test_code_is_unpacked_however_many_of_its_blobs_are_damaged(world: World) -> None:
+    files = {f"module_{number}.py": str(number) for number in range(20)}
+    (rank,) = world.start("a", files)
+    for text in files.values():
+        world.copies["a"].own.path(name_of(text.encode())).write_text("x" * len(text))
+    code = unpack_code(rank.plan, rank, bounded())
+    assert {path: (code / path).read_text() for path in files} == files
