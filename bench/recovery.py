@@ -222,7 +222,7 @@ async def steps(bench: Bench[Scale]) -> list[Row]:
                     WORKERS,
                     rounds=scale.throughput_runs,
                     epochs=scale.epochs[workload.name],
-                    aims={"deterministic": 0.95, "fast": 0.99},
+                    aims={"deterministic": 1.0, "fast": 1.0},
                     directory=bench.directory,
                     say=bench.say,
                 )

@@ -119,7 +119,7 @@ async def steps(bench: Bench[Scale]) -> list[Row]:
                     workers,
                     rounds=scale.throughput_runs,
                     epochs=scale.epochs[workload.name],
-                    aims={"deterministic": 0.95, "fast": 0.95},
+                    aims={"deterministic": 1.0, "fast": 1.0},
                     directory=bench.directory,
                     say=bench.say,
                 )

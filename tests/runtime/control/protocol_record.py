@@ -27,6 +27,7 @@ _PACKAGE = Path(messages.__file__).parents[1]
 BETWEEN_RANKS = (
     "training/gradients/host_sum.py",
     "training/gradients/layout.py",
+    "training/group/host_line.py",
     "training/step_notes.py",
     "worker/settlement.py",
     "worker/standings.py",

@@ -1,6 +1,6 @@
 """The sum over all logical shards where all ranks are on one host: each adds its part of every shard in shared memory.
 
-Two short barriers are all that goes through the process group. Between them each rank reads what all have written and writes
+The ranks only have to meet at two barriers (``host_line``). Between them each rank reads what all have written and writes
 its own part of the sum; after the second one everybody takes the whole sum. A rank can only write to its gradients again
 when all have passed the second barrier, and to its sum when all have passed the first one of the next exchange.
 """
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from distroml.runtime.data.order import rank_slice
 from distroml.runtime.training.gradients.buckets import Bucket, even
+from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.shared_memory import share
@@ -30,7 +31,7 @@ class HostSum:
     def __init__(
         self, group: RankGroup, shards: LogicalShards, bucket: Bucket, pieces: list[Tensor]
     ) -> None:
-        self._group = group
+        self._group, self._line = group, HostLine.of(group)
         width, dtype = even(bucket.count), bucket.rows.dtype
         self._spans = [
             rank_slice(bucket.count, rank, shards.world_size) for rank in range(shards.world_size)
@@ -68,13 +69,13 @@ class HostSum:
         """
         if not self._in_place:
             self._own[0].copy_(bucket.arrived[0, : self._own.shape[1]])
-        self._group.barrier()
+        self._line.barrier()
         begin, end = self._spans[self._group.rank]
         own = self._sums[self._group.rank]
         for first in range(begin, end, BLOCK_ELEMENTS):
             last = min(end, first + BLOCK_ELEMENTS)
             add_up([row[first:last] for row in self._rows], own[first - begin : last - begin])
-        self._group.barrier()
+        self._line.barrier()
         for (first, last), total in zip(self._spans, self._sums, strict=True):
             bucket.rows[0, first:last].copy_(total[: last - first])
 

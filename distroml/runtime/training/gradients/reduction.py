@@ -18,6 +18,7 @@ from torch import Tensor
 
 from distroml.runtime.training.gradients.buckets import BUCKET_BYTES, Bucket
 from distroml.runtime.training.gradients.host_sum import HostSum
+from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 
@@ -45,6 +46,7 @@ class OrderedSum:
 
     def __init__(self, line: Line, shards: LogicalShards) -> None:
         self._line, self._shards = line, shards
+        self._short_line = HostLine.of(line) if isinstance(line, RankGroup) else line
         self._scratch: dict[tuple[int, str], Tensor] = {}
         self._on_host: dict[int, HostSum] = {}
         """The sums of the buckets that go through shared memory."""
@@ -99,7 +101,7 @@ class OrderedSum:
             row = bucket.rows[place, : bucket.count]
             packed[place, note_bytes:end].copy_(row.view(torch.uint8))
         gathered = self._memory(bucket, "gathered", copies.numel(), torch.uint8)
-        self._line.all_gather_into(gathered, _first_for_all(copies.view(world, -1)))
+        self._short_line.all_gather_into(gathered, _first_for_all(copies.view(world, -1)))
         rows = (
             gathered.view(-1, width)[shards.rows()] if shards.most > 1 else gathered.view(-1, width)
         )
