@@ -40,3 +40,9 @@ def forkserver_name(protocol: int = WORKER_PROTOCOL) -> str:
     version only.
     """
     return "forkserver" if protocol == FIRST_PROTOCOL else f"forkserver-{protocol}"
+
+
+def generation_in_key(key: str) -> int:
+    """The generation of a key such as ``g12/v3/0/3``; 0 if it names none."""
+    number = key.partition("/")[0].removeprefix("g")
+    return int(number) if number.isdigit() else 0

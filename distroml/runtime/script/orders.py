@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 
 from distroml.runtime.control.messages import Abort, Join, RendezvousKeys, Stop, ToWorker, Vacate
+from distroml.runtime.control.protocol import generation_in_key
 
 MAX_KEYS = 4096
 """Keys of the newest generation and of those to come."""
@@ -63,7 +64,7 @@ class Orders:
             self._keys = {
                 key: value
                 for key, value in self._keys.items()
-                if _generation_of(key) >= self._newest.generation
+                if generation_in_key(key) >= self._newest.generation
             }
             return self._newest
 
@@ -90,9 +91,3 @@ class Orders:
         before, self._over = self._over, max(self._over, generation)
         for number in range(before + 1, generation + 1):
             self.ended(number, reason)
-
-
-def _generation_of(key: str) -> int:
-    """The generation of a key such as ``g12/v2/0/3``."""
-    number = key.partition("/")[0].removeprefix("g")
-    return int(number) if number.isdigit() else 0

@@ -20,6 +20,7 @@ from distroml.runtime.control.messages import (
     ToWorker,
     Vacate,
 )
+from distroml.runtime.control.protocol import generation_in_key
 from distroml.runtime.training.dist import MOVE, STOP, VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 
@@ -129,11 +130,5 @@ class Orders:
             if group is not None:
                 group.store.feed(keys)
         room = MAX_EARLY_KEYS - len(self._early_keys)
-        early = {k: v for k, v in keys.items() if _generation_of(k) > self._newest}
+        early = {k: v for k, v in keys.items() if generation_in_key(k) > self._newest}
         self._early_keys |= dict(list(early.items())[:room])
-
-
-def _generation_of(key: str) -> int:
-    """The generation of a key such as ``g12/v2/0/3``."""
-    number = key.partition("/")[0].removeprefix("g")
-    return int(number) if number.isdigit() else 0
