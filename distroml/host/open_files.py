@@ -20,6 +20,7 @@ INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 """The limit that this process started with. Workers get it back: the user's code may be one of
 those old programs."""
 TELL_AGAIN_S = 60.0
+RESERVE = 4
 _EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 _log = logging.getLogger(__name__)
@@ -48,12 +49,12 @@ class Doorkeeper:
     """An event loop exception handler that rejects connections when file descriptors run out.
 
     By itself asyncio leaves them waiting, tries again up to 1,024 times in a row for each listener,
-    and logs each time. One descriptor is kept in reserve and released to accept and close a
+    and logs each time. Descriptors are kept in reserve, and one is released to accept and close a
     connection.
     """
 
     def __init__(self) -> None:
-        self._reserve: int | None = None
+        self._reserve: list[int] = []
         self._refill()
         self._turned_away = 0
         self._told_s: float | None = None
@@ -65,8 +66,10 @@ class Doorkeeper:
             loop.default_exception_handler(context)
             return
         if listener.family != socket.AF_UNIX and not self._turn_away(listener.fileno()):
-            # The backlog is empty. Keep the reserve free until asyncio has seen that too and stops
-            # retrying.
+            # The backlog is empty. Leave a descriptor free, so that asyncio sees that too and stops
+            # retrying. But never the last one: a connection that arrives just now takes it for good.
+            if not self._reserve:
+                self._refill()
             loop.call_soon(self._refill)
             return
         now_s = loop.time()
@@ -82,11 +85,10 @@ class Doorkeeper:
 
     def _turn_away(self, listener: int) -> bool:
         """Hang up on one connection; returns whether there was one, and the reserve is there again."""
-        if self._reserve is None:
+        if not self._reserve:
             self._refill()
             return True
-        os.close(self._reserve)
-        self._reserve = None
+        os.close(self._reserve.pop())
         door = socket.socket(fileno=listener)
         try:
             door.accept()[0].close()
@@ -99,6 +101,6 @@ class Doorkeeper:
         return True
 
     def _refill(self) -> None:
-        if self._reserve is None:
-            with contextlib.suppress(OSError):
-                self._reserve = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        with contextlib.suppress(OSError):
+            while len(self._reserve) < RESERVE:
+                self._reserve.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import errno
+import selectors
 import socket
 import subprocess
 import sys
@@ -11,6 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from distroml.host.open_files import Doorkeeper
 from distroml.http.crowd import fitting
 from distroml.http.limits import HttpSettings
 
@@ -89,3 +93,25 @@ def test_connections_leave_room_for_all_else() -> None:
     few, many = (fitting(HttpSettings(), files) for files in (1024, 1_000_000))
     assert (few.connections_max, few.backlog) == (512, 64)
     assert many == HttpSettings()
+
+
+async def test_a_connection_that_takes_the_lent_descriptor_leaves_one_to_turn_others_away(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    doorkeeper, loop = Doorkeeper(), asyncio.get_running_loop()
+    full = OSError(errno.EMFILE, "Too many open files")
+
+    def no_room(*_: object) -> int:
+        raise full
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, monkeypatch.context() as patched:
+        listener.setblocking(False)
+        doorkeeper.handle(loop, {"exception": full, "socket": listener})
+        patched.setattr("os.open", no_room)
+        await asyncio.sleep(0)
+        with socket.create_connection(listener.getsockname(), LIMIT_S) as late:
+            with selectors.DefaultSelector() as arrival:
+                arrival.register(listener, selectors.EVENT_READ)
+                assert arrival.select(LIMIT_S)
+            doorkeeper.handle(loop, {"exception": full, "socket": listener})
+            assert not answers(late)
