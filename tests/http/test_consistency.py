@@ -18,12 +18,13 @@ READS = sorted(
     [path for path in READS if not path.endswith(("stream", "events")) and "{step}" not in path],
 )
 async def test_every_read_of_the_api_can_be_linearizable(api: Api, path: str) -> None:
+    status = 404 if "{path}" in path else 200  # the job has written no file
     path = path.replace("{job_id}", api.node.submit())
-    assert (await api.get(path)).status == 200
+    assert (await api.get(path)).status == status
     assert api.node.barriers == 0
-    assert (await api.get(f"{path}?consistency=local")).status == 200
+    assert (await api.get(f"{path}?consistency=local")).status == status
     assert api.node.barriers == 0
-    assert (await api.get(f"{path}?consistency=linearizable")).status == 200
+    assert (await api.get(f"{path}?consistency=linearizable")).status == status
     assert api.node.barriers == 1
 
 
