@@ -125,6 +125,20 @@ def read_from_gitignore(file: Path, prefix: str, outer: Ignored) -> Ignored:
     return ignored
 
 
+def ignored_from_above(directory: Path) -> Ignored:
+    """The hidden files, such as ``.env``, that a repository around a directory ignores by name, if git cannot say."""
+    around = [directory, *directory.parents]
+    top = next((place for place, one in enumerate(around) if (one / ".git").exists()), 0)
+    files = (one / ".gitignore" for one in around[1 : top + 1])
+    rules = [Patterns(file) for file in files if file.is_file()]
+
+    def ignored(path: str) -> bool:
+        name = Path(path).name + "/" * path.endswith("/")
+        return name.startswith(".") and any(one.ignores(name) for one in rules)
+
+    return ignored
+
+
 def _text_of(file: Path) -> str:
     raw = file.read_bytes()
     try:

@@ -14,12 +14,14 @@ from distroml.client.code.ignoring import (
     Ignored,
     Patterns,
     asked_of_git,
+    ignored_from_above,
     read_from_gitignore,
 )
 from distroml.trees import Entry
 
 _VERSION_CONTROL: Final = frozenset({".git", ".hg", ".jj", ".svn"})
 _ENVIRONMENTS: Final = frozenset({".nox", ".pixi", ".tox", ".venv", "node_modules"})
+_ELASTIC_STATE: Final = "elastic-state.safetensors"
 _CACHES: Final = frozenset(
     {
         ".cache",
@@ -42,6 +44,7 @@ class Reason(StrEnum):
     IGNORE_FILE = f"ignored by {IGNORE_FILE}"
     ENVIRONMENT = "environment"
     CACHE = "cache"
+    STATE = "state of an earlier run, from which this one would resume"
     NODE = "data of a node"
     BROKEN_LINK = "link that leads nowhere or in a circle"
     SPECIAL = "socket, pipe or device"
@@ -125,6 +128,8 @@ class _Walk:
         if not prefix or ".git" in names:
             asked = asked_of_git(directory, prefix)
             scope = scope._replace(ignored=asked or scope.ignored, has_git=asked is not None)
+            if asked is None and not prefix:
+                scope = scope._replace(ignored=ignored_from_above(directory))
         if not scope.has_git and ".gitignore" in names:
             ignored = read_from_gitignore(directory / ".gitignore", prefix, scope.ignored)
             return scope._replace(ignored=ignored)
@@ -156,6 +161,8 @@ class _Walk:
         verdict = self._patterns.ignores(path) if self._patterns else None
         if verdict is not None:
             return Reason.IGNORE_FILE if verdict else None
+        if path == _ELASTIC_STATE:
+            return Reason.STATE
         return scope.excluded or (Reason.GIT if scope.ignored(path) else None)
 
     def _link(self, path: str, scope: _Scope) -> None:

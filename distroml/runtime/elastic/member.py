@@ -99,6 +99,8 @@ class Member:
             # A ``break`` or an error. What follows the loop must not go on with a step that does not count.
             if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
+            if not self.group.broken and self._has_threads():
+                self._save(last=True)
             raise
         finally:
             self._watch.close()

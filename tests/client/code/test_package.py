@@ -150,3 +150,10 @@ def test_what_cannot_be_packed_is_named(tmp_path: Path) -> None:
         pack(tmp_path)
     with pytest.raises(InvalidSpec, match=r"\.distromlignore, line 2"):
         pack(write(tmp_path, texts={".distromlignore": "a\nb\\\n"}))
+
+
+def test_neither_secrets_nor_an_earlier_state_go_from_an_ignored_directory(tmp_path: Path) -> None:
+    git(tmp_path, "init")
+    files = ("scratch/.env", "scratch/train.py", "scratch/elastic-state.safetensors")
+    write(tmp_path, *files, texts={".gitignore": ".env\nscratch/\n"})
+    assert shipped(tmp_path / "scratch") == {"train.py"}
