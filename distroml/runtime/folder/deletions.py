@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from distroml.model import KeptFolder
 from distroml.runtime.folder.ledger import Ledger
-from distroml.runtime.folder.names import Numbered, checkpoint_of, is_state, numbered, shape_of
+from distroml.runtime.folder.names import Numbered, checkpoint_of, is_save, numbered, shape_of
 from distroml.runtime.folder.saves import QUIET_S
 from distroml.runtime.folder.union import Entries
 
@@ -35,7 +35,7 @@ class Deletions:
         return {
             path
             for path, gone_s in self._gone_s.items()
-            if not is_state(path)
+            if not is_save(path)
             or newest.get(shape_of(path), 0) > entries[path].modified_ns
             or (entries[path].blob, entries[path].modified_ns) in moved
             or (not saving and now_s - gone_s >= QUIET_S)

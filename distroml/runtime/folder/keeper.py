@@ -69,6 +69,11 @@ class Keeper:
         groups = self._pending.groups.values()
         return any(self._now_s - one.changed_s <= saves.QUIET_S for one in groups)
 
+    @property
+    def has_doubts(self) -> bool:
+        """Whether files other than logs differ from what is kept."""
+        return any(self._changes(self._scanner.scan().files)[0])
+
     def look(self, scripts: Scripts, committed: KeptFolder | None = None) -> Listing:
         """Keep what is whole; returns what is on disk.
 
@@ -260,7 +265,9 @@ class Keeper:
         ):
             return True
         if self._scripts is Scripts.STOPPED:
-            return not saves.doubt(save)
+            first_ns = min(stamp.modified_ns for stamp in save.files.values())
+            is_farewell = self._writers.chose_to_write(first_ns)  # which may differ from all before
+            return (is_farewell and False not in save.complete.values()) or not saves.doubt(save)
         this = save.checkpoint
         begun = map(names.checkpoint_of, self._pending.groups) if this else ()
         since = Since(
@@ -322,7 +329,9 @@ class Keeper:
         gone = ledger.entries.keys() - files.keys()
         needed: set[str] = set()
         if self._scripts is not Scripts.DONE:
-            saving = any(group.endswith("/") for group in self._pending.groups)
+            saving = any(
+                group.endswith("/") or names.is_save(group) for group in self._pending.groups
+            )
             gone = self._deletions.final(ledger.entries, gone, self._now_s, saving=saving)
             needed = still_needed(gone, ledger, committed)
         for path in gone - needed:

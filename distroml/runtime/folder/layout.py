@@ -36,6 +36,8 @@ class RunDirectory:
         self.writers = self.keeping / "writers"
         self.only_copy = self.keeping / "only-copy"
         """Exists while something could not be kept: the directory then stays for as long as the job is known."""
+        self.set_aside = root / "set-aside"
+        """Saves that a restart had to go back behind because the store failed. The directory stays for these too."""
 
 
 @contextlib.contextmanager

@@ -107,6 +107,11 @@ def is_state(path: str) -> bool:
     return group_of(path) != path
 
 
+def is_save(path: str) -> bool:
+    """Like ``is_state``, but also true of a best model and of a file that is about to be renamed."""
+    return is_state(path) or _STATE_FILE.search(path.removesuffix(".tmp")) is not None
+
+
 def is_program(path: str) -> bool:
     return _PROGRAM.search(path) is not None
 

@@ -43,7 +43,8 @@ class Publisher:
 
     def __init__(self, plan: WorkerPlan, link: ControlLink, versions: Versions) -> None:
         self._plan, self._link, self._versions = plan, link, versions
-        self._failed = False
+        self.failed = False
+        """Whether the last commit did."""
         self.committed = KeptFolder()
         """As last heard."""
         self.damaged: set[str] = set()
@@ -88,13 +89,13 @@ class Publisher:
             )
             self.committed = self._link.supply.files(KeepFolder(commit=commit), check)
         except (DistroMLError, OSError):
-            self._failed = True
+            self.failed = True
             raise
-        self._failed = False
+        self.failed = False
 
     def _put(self, entries: Entries) -> str:
         tree = tree_of(without_clashes(entries).values())
-        self.damaged |= self._versions.hand_over(tree.blobs, verify=self._failed)
+        self.damaged |= self._versions.hand_over(tree.blobs, verify=self.failed)
         return self._versions.blobs.put_tree(tree)
 
 

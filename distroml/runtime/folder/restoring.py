@@ -90,8 +90,23 @@ class Restorer:
             try:
                 publisher.publish(publisher.offer(self._ledger), self._join.generation, self._check)
             except (DistroMLError, OSError) as error:
-                say(f"distroml: the files go back to those that all nodes can have: {error}")
+                self._set_aside()
+                say(
+                    f"distroml: the files go back to those that all nodes can have: {error} The newest saves stay in "
+                    f"{self._site.run.set_aside} on node '{self._site.plan.node}'."
+                )
         return publisher.committed.index
+
+    def _set_aside(self) -> None:
+        """By links, which need no room: the commit may have failed for want of it."""
+        site = self._site
+        for path, entry in self._ledger.entries.items():
+            if entry.blob and entry != self._ledger.base.get(path) and not names.is_temporary(path):
+                with contextlib.suppress(OSError):
+                    target = site.run.set_aside / path
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    target.unlink(missing_ok=True)
+                    target.hardlink_to(site.versions.holder_of(entry).path(entry.blob))
 
     def take_union(self, index: int) -> int:
         """Make the directory match the log at ``index`` or later, and return the index of the last

@@ -145,7 +145,8 @@ class FolderService:
                 ):  # kill processes that left their worker's process group
                     await asyncio.to_thread(kill_marked, path)
                     self._vacated.add(path.name)
-                if job is None or not RunDirectory(path).only_copy.exists():
+                run = RunDirectory(path)
+                if job is None or not (run.only_copy.exists() or run.set_aside.exists()):
                     await asyncio.to_thread(remove, path)
                     self._vacated.remove(path.name)
             except OSError as error:

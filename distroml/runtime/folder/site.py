@@ -56,6 +56,7 @@ class Site:
                 self.run.only_copy.unlink()
 
     def say_uncommitted(self, error: Exception) -> None:
+        self.mark_only_copy(True)
         self.notices.say(
             "commit",
             f"the newest files are on node '{self.plan.node}' only, and would be lost with it: {error}",

@@ -116,7 +116,7 @@ class Watch:
         keeper.look(Scripts.RUNNING, publisher.committed)
         if (data := msgspec.msgpack.encode(ledger)) == self._stored:
             return
-        site.mark_only_copy(bool(ledger.unkept))
+        site.mark_only_copy(bool(ledger.unkept) or publisher.failed)
         store(site.run, data)
         self._stored = data
         offer = publisher.offer(ledger)

@@ -89,7 +89,9 @@ class Folder:
         """The script has died or is about to be killed: a file that is closed from now on may be half written."""
         self._end_watch(Status.INTERRUPTED)
 
-    def finish(self, check: Check, *, whole: bool = True, stopped: bool = False) -> None:
+    def finish(
+        self, check: Check, *, whole: bool = True, stopped: bool = False, asked_ns: int = 0
+    ) -> None:
         """The script has ended for good. For the last one of the node this returns when its files are committed.
 
         If they cannot be, the job's log says so and the directory stays.
@@ -97,9 +99,10 @@ class Folder:
         Args:
             whole: it ended by itself, not by a signal.
             stopped: it was asked to.
+            asked_ns: when that was (Unix time), if it then ended without an error.
         """
         by_itself = Status.STOPPED if stopped else Status.DONE
-        self._end_watch(by_itself if whole else Status.TERMINATED)
+        self._end_watch(by_itself if whole else Status.TERMINATED, asked_ns)
         site, join = self._site, self._join
         if join is None:
             return
@@ -112,7 +115,7 @@ class Folder:
             try:
                 ledger = self._commit(join, scripts, check)
                 if not ledger.unkept:
-                    site.mark_only_copy(False)
+                    self._leave(stays=scripts is not Scripts.DONE and self._has_doubts(ledger))
                     return
                 if not ledger.has_room(ledger.unkept):  # unlike a full disk, this is permanent
                     break
@@ -122,10 +125,7 @@ class Folder:
                 break
             time.sleep(RETRY_S)
             check()
-        site.mark_only_copy(True)
-        say(
-            f"distroml: not all files could be kept. They stay in {self.path} on node '{site.plan.node}' until the job is removed."
-        )
+        self._leave(stays=True)
 
     def leave_failed(self) -> None:
         """The script has failed, and the job may end with that: commit what is whole, if that does not take long."""
@@ -137,12 +137,26 @@ class Folder:
                 raise TimeoutError
 
         if self._join is not None:
+            stays = True
             with contextlib.suppress(DistroMLError, OSError):
-                self._commit(self._join, Scripts.FAILED, check)
+                stays = self._has_doubts(self._commit(self._join, Scripts.FAILED, check))
+            self._leave(stays=stays, unless=", unless it starts again")
 
-    def _end_watch(self, status: Status) -> None:
+    def _has_doubts(self, ledger: Ledger) -> bool:
+        return self._site.keeper(ledger).has_doubts
+
+    def _leave(self, *, stays: bool, unless: str = "") -> None:
+        """Whether a save is whole is only inferred, so the end of a job deletes nothing that was not kept."""
+        self._site.mark_only_copy(stays)
+        if stays:
+            say(
+                f"distroml: not all files could be kept. They stay in {self.path} on node '{self._site.plan.node}' until the "
+                f"job is removed{unless}."
+            )
+
+    def _end_watch(self, status: Status, asked_ns: int = 0) -> None:
         if self._watch is not None:
-            self._watch.writer.become(status)
+            self._watch.writer.become(status, asked_ns)
             self._watch.stop()
 
     def _turn(self, check: Check) -> contextlib.AbstractContextManager[None]:

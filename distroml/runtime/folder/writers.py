@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from distroml.runtime.control.messages import Join
 
-_RECORD: Final = struct.Struct("<4q")
+_RECORD: Final = struct.Struct("<5q")
 FILE_CLOCK_LAG_NS = 20_000_000
 """The times of files come from a clock that is behind by a tick of the kernel."""
 _PF_EXITING: Final = 0x4
@@ -58,6 +58,8 @@ class Record(NamedTuple):
     status: int = Status.RUNNING
     stepped_ns: int = 0
     """It has made a step after this time; 0: none was counted."""
+    asked_ns: int = 0
+    """When it was asked to stop, if it then ended without an error."""
 
 
 class OwnWriter:
@@ -72,9 +74,9 @@ class OwnWriter:
         self._noted_s: float | None = None
         self._update()
 
-    def become(self, status: Status) -> None:
+    def become(self, status: Status, asked_ns: int = 0) -> None:
         if status > self._record.status:
-            self._update(status=status)
+            self._update(status=status, asked_ns=asked_ns)
             self.note_step()
 
     def note_step(self) -> None:
@@ -123,6 +125,10 @@ class Writers:
             return Scripts.DONE
         had_time = any(one.status == Status.STOPPED for one in self.records())
         return Scripts.STOPPED if had_time and self.have_reached(Status.TERMINATED) else None
+
+    def chose_to_write(self, modified_ns: int) -> bool:
+        """Whether all had been asked to stop by then and ended cleanly, so that no signal cut this write short."""
+        return self._all(lambda one: 0 < one.asked_ns < modified_ns)
 
     def stepped_ns(self) -> int:
         """All that still train have made a step after this time; 0: none was counted."""

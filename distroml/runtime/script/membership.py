@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections import deque
 from pathlib import Path
@@ -81,6 +82,7 @@ class Membership:
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
         self._has_survivors = False
+        self._asked_ns = 0
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
@@ -213,6 +215,7 @@ class Membership:
         joins_survivors = self._has_survivors and self._relay.progress is None
         if not self._relay.attached and not joins_survivors:
             keeper.terminate()
+            self._asked_ns = time.time_ns()
         grace_s = GRACE_S if self._around.orders.stops else MOVE_GRACE_S
         ends_s = time.monotonic() + grace_s
         while not keeper.has_terminated() and not self._relay.broken:
@@ -244,8 +247,11 @@ class Membership:
         self.status.finishes()
         keeper.reserve.dismiss("the script had ended")
         self._kill()
+        asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
         chose_the_moment = exit_code is not None and exit_code >= 0
-        keeper.folder.finish(self._check, whole=chose_the_moment, stopped=stopped)
+        keeper.folder.finish(
+            self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
+        )
         return self._outcome(stopped=stopped)
 
     def _parks(self) -> bool:

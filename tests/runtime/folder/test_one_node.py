@@ -280,3 +280,32 @@ def test_an_absolute_link_within_the_folder_holds_on_another_node(world: World) 
     rank.finish()
     (rank,) = world.restart("b")
     assert str((rank.folder.path / "out/last.bin").readlink()) == "model.bin"
+
+
+@pytest.mark.parametrize("after_the_request", [True, False])
+def test_an_unusual_last_save_counts_if_it_answers_a_stop_and_else_stays_on_the_node(
+    world: World, after_the_request: bool
+) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, trainer(10))
+    rank.folder.pause()
+    rank.write({"out/checkpoint-20/model.safetensors": "last"})
+    rank.finish(stopped=True, asked_ns=1 if after_the_request else time.time_ns())
+    assert ("last" in world.committed.values()) is after_the_request
+    assert rank.run.only_copy.exists() is not after_the_request
+
+
+def test_the_files_of_a_script_that_fails_while_the_store_does_stay(world: World) -> None:
+    world.copies["a"].cut_off = True
+    (rank,) = world.start("a")
+    rank.write({"ckpt.pt": "1"})
+    rank.kill()
+    rank.folder.leave_failed()
+    assert rank.run.only_copy.exists()
+
+
+def test_a_best_model_that_is_deleted_before_the_next_is_whole_comes_back(world: World) -> None:
+    (rank,) = world.start("a")
+    world.save(rank, {"best_1.pt": "1"})
+    rank.do("begin('best_2.pt.tmp', 'x' * 100); os.remove('best_1.pt')")
+    assert world.restart("a")[0].files == {"best_1.pt": "1"}

@@ -110,3 +110,12 @@ def test_the_directory_of_an_ended_run_goes_unless_it_has_the_only_copy(
     assert not is_swept("a")
     world.log.ok(RemoveJob(job_id="job-1"))
     until(lambda: is_swept("a"), "the only copy to go with its job")
+
+
+def test_saves_that_a_failing_store_never_got_are_set_aside_at_a_restart(world: World) -> None:
+    rank, _ = world.start("ab")
+    world.copies["a"].cut_off = True
+    rank.write({"ckpt.pt": "1"})
+    until(lambda: "ckpt.pt" in rank.ledger.entries, "the save to count")
+    rank, _ = world.restart("ab")
+    assert (rank.run.set_aside / "ckpt.pt").read_text() == "1"
