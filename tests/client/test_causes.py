@@ -7,11 +7,12 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from aiohttp import web
 
-from distroml.client import AsyncClient
+from distroml.client import AsyncClient, failover
 from distroml.client.streams import data_of_events
 from distroml.errors import DistroMLError
 from distroml.security.certificates import make_authority, make_node
@@ -19,8 +20,9 @@ from tests.fake_nodes import fake_nodes, says
 
 
 async def said_of(url: str) -> str:
-    async with AsyncClient(url, timeout_s=0.5) as client:
-        with pytest.raises(DistroMLError) as caught:
+    """After one attempt that has time enough: one that a deadline cuts short has no cause to tell."""
+    async with AsyncClient(url) as client:
+        with patch.object(failover, "MAX_ATTEMPTS", 1), pytest.raises(DistroMLError) as caught:
             await client.jobs()
     return caught.value.detail
 

@@ -96,17 +96,25 @@ async def test_unavailable_names_all_urls() -> None:
     assert not isinstance(caught.value, errors.OutcomeUnknown)
 
 
+@pytest.fixture
+def _two_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Calls give up by count, since a short deadline may cut an attempt short."""
+    monkeypatch.setattr("distroml.client.failover.MAX_ATTEMPTS", 2)
+
+
+@pytest.mark.usefixtures("_two_attempts")
 async def test_a_write_that_may_have_happened_says_so_with_its_key() -> None:
-    async with fake_nodes(dies) as (a,), client_of(a, timeout_s=0.3) as client:
+    async with fake_nodes(dies) as (a,), client_of(a) as client:
         with pytest.raises(errors.OutcomeUnknown) as caught:
             await client.submit({}, key="mine")
     assert set(a.keys) == {"mine"}
     assert "mine" in caught.value.detail
 
 
+@pytest.mark.usefixtures("_two_attempts")
 async def test_a_write_that_no_node_took_is_plainly_unavailable() -> None:
     busy = problem("unavailable", 503, "no leader")
-    async with fake_nodes(busy) as (a,), client_of(a, timeout_s=0.3) as client:
+    async with fake_nodes(busy) as (a,), client_of(a) as client:
         with pytest.raises(errors.Unavailable) as caught:
             await client.submit({})
     assert type(caught.value) is errors.Unavailable

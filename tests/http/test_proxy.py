@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from distroml import errors
-from distroml.client import AsyncClient
+from distroml.client import AsyncClient, failover
 from distroml.http import messages, patience
 from tests.http.node import WAIT_S, Api, metric
 from tests.http.test_jobs import SPEC, finish
@@ -117,8 +117,11 @@ async def test_pages_behind_a_proxy_may_write_if_the_browser_says_that_they_are_
         assert response.status == 403
 
 
-async def test_a_proxy_without_its_node_is_told_from_a_node(api: Api, proxy: str) -> None:
+async def test_a_proxy_without_its_node_is_told_from_a_node(
+    api: Api, proxy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failover, "MAX_ATTEMPTS", 1)
     await api.server.stop()
-    async with AsyncClient(proxy, timeout_s=0.3) as client:
+    async with AsyncClient(proxy) as client:
         with pytest.raises(errors.Unavailable, match=r"502, from 'nginx.*does not reach the node"):
             await client.jobs()

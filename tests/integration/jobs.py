@@ -12,6 +12,8 @@ from distroml.local_cluster import LocalCluster
 
 UNHURRIED = "tests.integration.unhurried:Unhurried"
 """Entrypoint of jobs that train for as long as a test takes, and leave the processor to others."""
+SLOW_NODES = ["--node-timeout-ms", "10000"]
+"""Flags with which a node on a busy machine is not lost. One that is killed is noticed as fast as ever."""
 SEED_SPEC: dict[str, Any] = {
     "name": "mnist-ddp-demo",
     "framework": "pytorch",

@@ -95,7 +95,7 @@ def _open_files(pid: int) -> str:
 
 def _leave_an_orphan(first: int) -> None:
     """Start a process in the container whose parent ends at once."""
-    enter = ["nsenter", f"--target={first}", "--pid", "sh", "-c", "sleep 0.5 &"]
+    enter = ["nsenter", f"--target={first}", "--pid", "sh", "-c", "sleep 600 &"]
     subprocess.run(enter, check=True, timeout=LIMIT_S)
 
 
@@ -119,10 +119,13 @@ async def test_a_container_and_the_one_that_takes_its_place(tmp_path: Path) -> N
         assert made.node()["name"] == "3f2a9c0d11be"
         assert made.node()["slots"] == 1
         assert _open_files(made.pid) == str(OPEN_FILES)
+        await until(lambda: bool(_children(made.pid)), "the forkserver", LIMIT_S)
         (forkserver,) = _children(made.pid)
         await until(lambda: _open_files(forkserver) == "100", "the limit of workers", LIMIT_S)
         _leave_an_orphan(made.pid)
         assert len(_children(made.pid)) == 2, "it came to the node"
+        (orphan,) = set(_children(made.pid)) - {forkserver}
+        os.kill(orphan, signal.SIGKILL)
         await until(lambda: _children(made.pid) == [forkserver], "its end", LIMIT_S)
         os.kill(made.pid, signal.SIGTERM)
         assert made.process.wait(LIMIT_S) == 0, made.log.read_text()

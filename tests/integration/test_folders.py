@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import until_status, until_step
+from tests.integration.jobs import SLOW_NODES, until_status, until_step
 
 SCRIPT = """
 import json, os, sys, time
@@ -37,7 +37,10 @@ async def test_all_ranks_resume_from_the_last_whole_save(
     for name in ("code", "store"):
         (tmp_path / name).mkdir()
     (tmp_path / "code/train.py").write_text(SCRIPT)
-    async with start_cluster(nodes=3, slots=1) as cluster, cluster.client() as client:
+    async with (
+        start_cluster(nodes=3, slots=1, arguments=SLOW_NODES) as cluster,
+        cluster.client() as client,
+    ):
         spec = {
             "script": f"python train.py {tmp_path}",
             "on_restart": "--resume",

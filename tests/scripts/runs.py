@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
+from tests.integration.jobs import SLOW_NODES
 
 CODE = Path(__file__).with_name("code")
 RANKS = 2
 PATIENCE_S = 300.0
 """Some frameworks take ten seconds of processor time to import, in each process."""
-PATIENT = ["--hang-floor-ms", "600000", "--node-timeout-ms", "10000"]
+PATIENT = ["--hang-floor-ms", "600000", *SLOW_NODES]
 """Flags of nodes: a script that waits for the test does not hang, and a node on a busy machine is not lost."""
 ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 

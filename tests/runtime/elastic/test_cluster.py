@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from distroml.local_cluster import LocalCluster, free_ports
-from tests.integration.jobs import until_status
+from tests.integration.jobs import SLOW_NODES, until_status
 from tests.warm.client import ROOT, warm
 
 pytestmark = pytest.mark.integration
@@ -42,7 +42,9 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
     expected = await asyncio.to_thread(under_torchrun, folder)
     assert expected.startswith("accuracy")
     async with (
-        LocalCluster(tmp_path / "cluster", **warm(nodes=3, slots=1)) as cluster,
+        LocalCluster(
+            tmp_path / "cluster", **warm(nodes=3, slots=1, arguments=SLOW_NODES)
+        ) as cluster,
         cluster.client() as client,
     ):
         spec = {"script": "python train.py hold", "resources": {"workers": 2}, "standby": False}

@@ -11,8 +11,9 @@ from collections.abc import Callable
 import pytest
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.folder import ledger, versions, witness, working
-from tests.runtime.folder.world import World, until
+from distroml.runtime.folder import ledger, saves, versions, witness, working
+from distroml.runtime.folder.layout import locked
+from tests.runtime.folder.world import LIMIT_S, World, bounded, until
 
 Said = Callable[[], str]
 
@@ -67,7 +68,8 @@ def test_a_save_that_nobody_saw_counts_where_its_format_shows_that_it_is_whole(
     (rank,) = world.start("a")
     world.save(rank, {"state.json": '{"step": 1}', "other.json": '{"step": 1}'})
     rank.folder.pause()
-    rank.write({"state.json": '{"step": 2}', "other.json": '{"step": 2', "killed-once": ""})
+    with locked(rank.run.lock, bounded()):  # free once the last look is over
+        rank.write({"state.json": '{"step": 2}', "other.json": '{"step": 2', "killed-once": ""})
     assert world.restart("a")[0].files == {
         "state.json": '{"step": 2}',
         "other.json": '{"step": 1}',
@@ -122,7 +124,10 @@ def test_an_old_checkpoint_is_given_up_only_for_a_whole_new_one(world: World) ->
     assert world.restart("a")[0].files == trainer(20)
 
 
-def test_files_that_are_saved_together_go_back_together(world: World) -> None:
+def test_files_that_are_saved_together_go_back_together(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saves, "TOGETHER_S", LIMIT_S)
     (rank,) = world.start("a")
     world.save(rank, {"model.pt": "1", "optimizer.pt": "1"})
     rank.write({"model.pt": "2"})

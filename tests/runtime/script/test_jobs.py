@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.integration.jobs import until_status
+from tests.integration.jobs import SLOW_NODES, until_status
 from tests.warm.client import warm
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -28,7 +28,7 @@ WAITS_AT_FIRST = """
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    options = warm(nodes=3, slots=2, arguments=["--hang-floor-ms", "2000"])
+    options = warm(nodes=3, slots=2, arguments=["--hang-floor-ms", "2000", *SLOW_NODES])
     async with LocalCluster(tmp_path_factory.mktemp("cluster"), **options) as cluster:
         yield cluster
 
@@ -77,6 +77,12 @@ class Script:
 @pytest_asyncio.fixture(loop_scope="module")
 async def job(cluster, tmp_path):
     async with AsyncClient(cluster.urls) as client:
+        await cluster.until(
+            client.workers,
+            lambda answer: all(is_gone(one["worker_pid"]) for one in answer["workers"]),
+            "the workers of earlier tests to free their slots",
+            timeout_s=60,
+        )
         script = Script(cluster, client, tmp_path)
         yield script
         if script.id and (await client.job(script.id))["finished_at"] is None:
