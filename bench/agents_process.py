@@ -162,6 +162,9 @@ class PlayedSpawner:
     async def stop(self) -> None: ...
     def replace(self, why: str) -> None: ...
 
+    def ready_for(self, spec: object) -> bool:
+        return self.ready
+
     def spawn(self, plan: WorkerPlan) -> None:
         self.plans.append(plan)
 
