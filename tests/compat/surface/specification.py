@@ -19,7 +19,7 @@ def record() -> dict[str, Any]:
     whole = bare(inlined(schema[0], schemas))
     for path, (values, _) in _CHOICES.items():
         _field(whole, path)["enum"] = [*values]
-    found = dict(whole["properties"])
+    found = msgspec.json.decode(msgspec.json.encode(whole["properties"]))  # tuples as recorded
     for part, tables in (("model", MODEL_OPTIONS), ("dataset", DATASET_OPTIONS)):
         for owner, table in tables.items():
             options = {name: _option(one) for name, one in table.items()}
