@@ -14,6 +14,7 @@ crash. If none comes, the process ends, since nobody is left to watch it.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import threading
 import time
@@ -40,6 +41,7 @@ from distroml.runtime.control.messages import (
     FrameReader,
     FromWorker,
     Hello,
+    Join,
     MetricRecord,
     Parked,
     Progress,
@@ -48,6 +50,7 @@ from distroml.runtime.control.messages import (
     ShardAbandoned,
     ShardDurable,
     ToWorker,
+    WorkerPlan,
     encode_frame,
 )
 from distroml.runtime.control.supply import Supply
@@ -346,6 +349,19 @@ class ControlLink:
         again = tuple(self._sent)
         self._sent.clear()  # they are sent again
         return again
+
+
+def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
+    """How this process introduces itself to an agent."""
+    return Hello(
+        run_id=plan.run_id,
+        worker=plan.worker,
+        pid=os.getpid(),
+        generation=join.generation if join else 0,
+        rank=join.rank if join else 0,
+        step=step,
+        secrets=tuple(plan.secrets.values()),
+    )
 
 
 def _frames(message: FromWorker) -> bytes:

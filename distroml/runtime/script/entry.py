@@ -7,7 +7,6 @@ the next ones. To the agent it is a worker like any other.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 from collections import deque
 from pathlib import Path
@@ -18,7 +17,7 @@ from distroml.reports import WorkerFailure, WorkerOutcome, kind_of
 from distroml.runtime.control.console import say
 from distroml.runtime.control.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.link import ControlLink, hello_of
 from distroml.runtime.control.messages import (
     Failed,
     Finished,
@@ -138,16 +137,7 @@ class ScriptWorker:
         )
 
     def _hello(self) -> Hello:
-        join = self._join
-        return Hello(
-            run_id=self.plan.run_id,
-            worker=self.plan.worker,
-            pid=os.getpid(),
-            generation=join.generation if join else 0,
-            rank=join.rank if join else 0,
-            step=self.step,
-            secrets=tuple(self.plan.secrets.values()),
-        )
+        return hello_of(self.plan, self._join, self.step)
 
 
 def _failure(error: Exception) -> WorkerFailure:

@@ -18,7 +18,7 @@ from distroml.reports import CHECKPOINT_ERRORS, WorkerFailure, WorkerPhase, kind
 from distroml.runtime.control.console import say
 from distroml.runtime.control.error_text import clip, printed, summary_of, traceback_of
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink, Position
+from distroml.runtime.control.link import ControlLink, Position, hello_of
 from distroml.runtime.control.messages import (
     Failed,
     Finished,
@@ -205,16 +205,7 @@ class Worker:
         )
 
     def _hello(self) -> Hello:
-        join = self.join
-        return Hello(
-            run_id=self.plan.run_id,
-            worker=self.plan.worker,
-            pid=os.getpid(),
-            generation=join.generation if join else 0,
-            rank=join.rank if join else 0,
-            step=self.step,
-            secrets=tuple(self.plan.secrets.values()),
-        )
+        return hello_of(self.plan, self.join, self.step)
 
     def _tell_preparing(self) -> None:
         if self.join is not None:
