@@ -12,7 +12,9 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── CodeMissing       422  the cluster does not have the code that a job names: send it
     │   └── NotBuilt          422  understood, but this version cannot do it
     ├── KeyReused             422  an Idempotency-Key came back with another body
-    ├── Unauthorized          401
+    ├── Unauthorized          401  no valid credentials
+    ├── PermissionDenied      403  the caller's role does not allow it
+    ├── QuotaExceeded         403  the project's quota does not allow it
     ├── NotFound              404
     ├── MethodNotAllowed      405
     ├── Conflict              409  the state of the job does not allow it
@@ -111,6 +113,18 @@ class Unauthorized(DistroMLError):
     """No valid credentials were sent."""
 
     slug, title, status, exit_code = "unauthorized", "Unauthorized", 401, 77
+
+
+class PermissionDenied(DistroMLError):
+    """The credentials are valid, but their role does not allow this."""
+
+    slug, title, status, exit_code = "permission-denied", "Permission denied", 403, 77
+
+
+class QuotaExceeded(DistroMLError):
+    """It is more than the project may use; an administrator can raise its quota."""
+
+    slug, title, status, exit_code = "quota-exceeded", "Quota exceeded", 403, 77
 
 
 class NotFound(DistroMLError):

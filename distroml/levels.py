@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 4
+NEWEST: Final = 5
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -35,6 +35,7 @@ BROUGHT: Final[dict[int, str]] = {
     "file, and stopping a job that recovers",
     3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
     4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
+    5: "accounts, projects with quotas, pausing, tags, webhooks, and groups of workers that others start",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -68,6 +69,15 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.keep": 4,
     "JobSpec.environment": 4,
     "JobSpec.secrets": 4,
+    "Requested.by": 5,
+    "ClusterState.accounts": 5,
+    "ClusterState.projects": 5,
+    "Job.submitted_by": 5,
+    "Job.relabelled": 5,
+    "JobSpec.project": 5,
+    "JobSpec.tags": 5,
+    "JobSpec.notes": 5,
+    "JobSpec.group": 5,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 
@@ -101,6 +111,11 @@ def sparing(spec: JobSpec) -> JobSpec:
     they can run it.
     """
     return as_of(next(one for one in range(FIRST, NEWEST + 1) if beyond(one, spec) is None), spec)
+
+
+def of_field(kind: type[Struct], name: str) -> int:
+    """The level that brought a field, which is listed under the class that declares it."""
+    return max(FIELDS.get(f"{base.__name__}.{name}", FIRST) for base in kind.__mro__)
 
 
 def knows(level: int, command: type[Struct]) -> bool:
@@ -184,7 +199,7 @@ def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
 def _fields(kind: type[Struct], level: int) -> tuple[frozenset[str], tuple[str, ...]]:
     """The fields of a struct that are newer than a level, and those in whose values something may be."""
     fields = msgspec.structs.fields(kind)
-    newer = {one.name for one in fields if FIELDS.get(f"{kind.__name__}.{one.name}", FIRST) > level}
+    newer = {one.name for one in fields if of_field(kind, one.name) > level}
     inner = (
         one.name
         for one in fields

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from distroml.labels import Labels
 from distroml.spec import JobSpec
 
 
@@ -422,6 +423,20 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """What it takes in a snapshot of the state; 0 until it has ended."""
     folder: KeptFolder | None = None
     """What its script has written."""
+    submitted_by: str = ""
+    """Name of the caller; empty where the cluster had no accounts."""
+    relabelled: Labels | None = None
+    """Replaces the tags, notes and group of its specification."""
+
+    @property
+    def project(self) -> str:
+        return self.spec.project
+
+    @property
+    def labels(self) -> Labels:
+        """Its tags, notes and group as they are now."""
+        spec = self.spec
+        return self.relabelled or Labels(tags=spec.tags, notes=spec.notes, group=spec.group)
 
     @property
     def name(self) -> str:

@@ -14,6 +14,8 @@ from msgspec import Meta, Struct
 
 from distroml import launchers
 from distroml.errors import UNDECODABLE, InvalidSpec
+from distroml.labels import Group, Notes, Tags
+from distroml.projects import DEFAULT_PROJECT
 from distroml.spec_checks import DATASET_OPTIONS as DATASET_OPTIONS
 from distroml.spec_checks import MODEL_OPTIONS as MODEL_OPTIONS
 from distroml.spec_checks import Option as Option
@@ -432,6 +434,15 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="names of secrets that the nodes have; workers get them as environment variables",
         ),
     ] = ()
+    project: Annotated[
+        Name,
+        Meta(
+            description="the project that the job belongs to; default: the only one that you may submit to, else 'default'"
+        ),
+    ] = DEFAULT_PROJECT
+    tags: Tags = {}
+    notes: Notes = ""
+    group: Group = ""
 
     @property
     def saves(self) -> bool:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import time
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
@@ -20,6 +19,7 @@ from urllib.parse import quote
 import msgspec
 
 from distroml import levels
+from distroml.client.calls.base import Calls, job_path, new_key
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
 from distroml.client.failover import DEFAULT_URL
@@ -41,7 +41,7 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
-class AsyncClient:
+class AsyncClient(Calls):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:
@@ -88,7 +88,7 @@ class AsyncClient:
         if isinstance(spec, JobSpec):
             spec = levels.sparing(spec)  # so that an older node can read any spec that it supports
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
-        return await self._transport.call("POST", "/api/jobs", body=body, key=key or _new_key())
+        return await self._transport.call("POST", "/api/jobs", body=body, key=key or new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
         """Send those files of a directory that the cluster lacks. Returns the name to give as a
@@ -118,7 +118,7 @@ class AsyncClient:
 
     async def job(self, job_id: str) -> Json:
         """One job with its workers and result."""
-        return await self._transport.call("GET", _path(job_id))
+        return await self._transport.call("GET", job_path(job_id))
 
     async def cancel(self, job_id: str, *, key: str | None = None) -> Json:
         """End an active job now.
@@ -138,7 +138,7 @@ class AsyncClient:
 
     async def stop(self, job_id: str, *, key: str | None = None) -> Json:
         """End an active job after a final checkpoint."""
-        return await self._transport.call("POST", _path(job_id, "stop"), key=key or _new_key())
+        return await self._transport.call("POST", job_path(job_id, "stop"), key=key or new_key())
 
     async def wait(self, job_id: str, timeout_s: float | None = None) -> Json:
         """Wait until the job is COMPLETED, FAILED or CANCELLED, through any outages, and return it.
@@ -177,19 +177,19 @@ class AsyncClient:
         params = {
             "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,
         }  # fmt: skip
-        return await self._transport.call("GET", _path(job_id, "metrics"), params=params)
+        return await self._transport.call("GET", job_path(job_id, "metrics"), params=params)
 
     async def logs(self, job_id: str, *, rank: int | None = None, tail: int | None = None) -> Json:
         """The last ``tail`` lines that the workers (or one rank) wrote."""
         params = {"rank": rank, "tail": tail}
-        return await self._transport.call("GET", _path(job_id, "logs"), params=params)
+        return await self._transport.call("GET", job_path(job_id, "logs"), params=params)
 
     async def files(self, job_id: str, path: str | None = None) -> Json:
         """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one."""
         files: list[Json] = []
         params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
         while True:
-            page = await self._transport.call("GET", _path(job_id, "files"), params=params)
+            page = await self._transport.call("GET", job_path(job_id, "files"), params=params)
             files += page["files"]
             if page["next_cursor"] is None:
                 return {**page, "files": files}
@@ -200,16 +200,16 @@ class AsyncClient:
     ) -> int:
         """Fetch one file that a script has written, whole or not at all. Returns its size
         in bytes."""
-        source = _path(job_id, "files", quote(path))
+        source = job_path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
     async def checkpoints(self, job_id: str) -> Json:
         """The checkpoints of a job that are in the log and kept."""
-        return await self._transport.call("GET", _path(job_id, "checkpoints"))
+        return await self._transport.call("GET", job_path(job_id, "checkpoints"))
 
     async def checkpoint(self, job_id: str, step: int) -> Json:
         """One checkpoint with its files and tensors."""
-        return await self._transport.call("GET", _path(job_id, "checkpoints", str(step)))
+        return await self._transport.call("GET", job_path(job_id, "checkpoints", str(step)))
 
     async def request_checkpoint(self, job_id: str, *, key: str | None = None) -> Json:
         """Have a running job save a checkpoint at the next step boundary; does not wait for it.
@@ -218,7 +218,7 @@ class AsyncClient:
             Conflict: the job does not run, or saves no checkpoints.
         """
         return await self._transport.call(
-            "POST", _path(job_id, "checkpoint"), key=key or _new_key()
+            "POST", job_path(job_id, "checkpoint"), key=key or new_key()
         )
 
     async def checkpoint_now(self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S) -> Json:
@@ -258,14 +258,14 @@ class AsyncClient:
         Raises:
             Conflict: it is the newest of an active job, or another checkpoint or job needs it.
         """
-        path = _path(job_id, "checkpoints", str(step))
-        await self._transport.call("DELETE", path, key=key or _new_key())
+        path = job_path(job_id, "checkpoints", str(step))
+        await self._transport.call("DELETE", path, key=key or new_key())
 
     async def verify_checkpoint(
         self, job_id: str, step: int, timeout_s: float = LONG_TIMEOUT_S
     ) -> Json:
         """Have a node compare every byte with what was committed: ``{"ok": …, "files": […]}``."""
-        path = _path(job_id, "checkpoints", str(step), "verify")
+        path = job_path(job_id, "checkpoints", str(step), "verify")
         return await self._transport.call("POST", path, timeout_s=timeout_s)
 
     async def export_checkpoint(
@@ -285,7 +285,7 @@ class AsyncClient:
         Raises:
             OSError: ``target`` cannot be written.
         """
-        path = _path(job_id, "checkpoints", str(step), "export")
+        path = job_path(job_id, "checkpoints", str(step), "export")
         params = {"all": "true" if everything else None}
         return await self._transport.download(
             path, Path(target), params=params, timeout_s=timeout_s
@@ -313,7 +313,7 @@ class AsyncClient:
 
     async def incidents(self, job_id: str) -> Json:
         """What failed, why, and how long each recovery took."""
-        return await self._transport.call("GET", _path(job_id, "incidents"))
+        return await self._transport.call("GET", job_path(job_id, "incidents"))
 
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
@@ -328,7 +328,7 @@ class AsyncClient:
         Raises:
             Unavailable: no node could be reached for ``timeout_s``.
         """
-        return self._transport.stream(_path(job_id), cursor, types)
+        return self._transport.stream(job_path(job_id), cursor, types)
 
     # -- the cluster
 
@@ -397,7 +397,7 @@ class AsyncClient:
         """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
         state."""
         return await self._transport.call(
-            "DELETE", _path(job_id), params={"only": only}, key=key or _new_key()
+            "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )
 
 
@@ -408,11 +408,3 @@ def _answering(page: Json, job: Json, request: int, *, ended: bool) -> Json | No
         return next((row for row in rows if row["save_request"] >= request), rows[-1])
     final = (job.get("result") or {}).get("checkpoint_step")
     return next((row for row in rows if ended and row["step"] == final), None)
-
-
-def _path(job_id: str, *parts: str) -> str:
-    return "/".join(("/api/jobs", quote(job_id, safe=""), *parts))
-
-
-def _new_key() -> str:
-    return secrets.token_hex(16)

@@ -14,9 +14,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml import levels
+from distroml.accounts import Accounts
 from distroml.commands import Outcome
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
+from distroml.projects import DEFAULT_PROJECT, Project
 
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
@@ -33,6 +35,8 @@ MAX_INCIDENTS = 64
 MAX_ENDED_INCIDENTS = 16
 """Incidents kept once a job has ended: the first and the last ones."""
 MAX_CHECKPOINTS = 1000
+
+_DEFAULT = Project(name=DEFAULT_PROJECT)
 
 
 class ProposerRecord(Struct, frozen=True, array_like=True):
@@ -63,6 +67,13 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     level: int = levels.FIRST
     """The level that all nodes support (``distroml.levels``). Entries are applied at this level,
     never at the node's own."""
+    accounts: Accounts = Accounts()
+    projects: dict[str, Project] = {}
+    """The default project is here only once it was changed; ``project`` finds it always."""
+
+    def project(self, name: str) -> Project | None:
+        """The project of that name, if there is one."""
+        return self.projects.get(name, _DEFAULT if name == DEFAULT_PROJECT else None)
 
     def active_jobs(self) -> list[Job]:
         """Jobs that have not ended, in the order of submission."""

@@ -23,7 +23,7 @@ from distroml.http import limits, openapi, problems
 from distroml.http.crowd import refusal
 from distroml.http.guards import Authenticate, check_origin
 from distroml.http.limits import Gate, Read
-from distroml.http.routes import checkpoints, cluster, code, files, job_records, jobs, ops, upgrade
+from distroml.http.routes.served import ROUTES
 from distroml.http.services import Services
 from distroml.http.table import Call, Route
 from distroml.http.telemetry import Telemetry
@@ -34,17 +34,6 @@ UNKNOWN_JOB_WAIT_S = 2.0
 """How long a read waits to learn whether there is a job that is not known here."""
 UNKNOWN_ROUTE = "none"
 """Label of requests that match no route; their paths are not bounded."""
-
-ROUTES: tuple[Route, ...] = (
-    *jobs.ROUTES,
-    *job_records.ROUTES,
-    *checkpoints.ROUTES,
-    *code.ROUTES,
-    *files.ROUTES,
-    *cluster.ROUTES,
-    *upgrade.ROUTES,
-    *ops.ROUTES,
-)
 
 _ROUTE = web.RequestKey("route", Route)
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})

@@ -9,19 +9,37 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from enum import StrEnum
 from typing import Any
 
 import msgspec
 from aiohttp import web
 from msgspec import Struct
 
-from distroml.errors import DistroMLError, NotFound
+from distroml.accounts import ANYBODY, Caller, Role
+from distroml.errors import DistroMLError, NotFound, PermissionDenied
 from distroml.http import limits
 from distroml.http.limits import Gate, HttpSettings, Query
 from distroml.http.services import Services
 from distroml.http.telemetry import Telemetry
 from distroml.model import Job
+from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.history.newest import Newest
+
+
+class Access(StrEnum):
+    """Who may use a route.
+
+    A role counts in the project of the path's job, or in the project that the path names. On other
+    paths it has to be held in some project, and the handler asks ``project_of`` for the one that is meant.
+    """
+
+    PUBLIC = "public"
+    READ = "read"
+    SUBMIT = "submit"
+    ADMIN = "admin"
+    CLUSTER_ADMIN = "cluster-admin"
+    """The role admin in all projects."""
 
 
 class Call(Struct, frozen=True):
@@ -34,6 +52,7 @@ class Call(Struct, frozen=True):
     openapi: bytes
     closing: asyncio.Event
     """Set once the node shuts down."""
+    caller: Caller = ANYBODY
 
     @property
     def settings(self) -> HttpSettings:
@@ -72,6 +91,7 @@ class Route(Struct, frozen=True, kw_only=True):
     """Called with the query Struct as its second argument."""
     answers: tuple[Answer, ...]
     tag: str
+    access: Access
     query: type[Query] = Query
     body: Any = None
     """Struct of the JSON request body."""
@@ -116,6 +136,34 @@ def job_of(call: Call) -> Job:
     if job is None:
         raise NotFound(f"There is no job '{call.job_id}'.", field="job_id")
     return job
+
+
+def project_of(call: Call, role: Role, named: str | None) -> str:
+    """The project that a request means: the named one, else the only one where the caller has ``role``, else the default.
+
+    Raises:
+        NotFound: there is no such project, or the caller is no member of it.
+        PermissionDenied: the caller is a member with a lower role.
+    """
+    caller, state = call.caller, call.services.state()
+    if named is None and not caller.may(role, DEFAULT_PROJECT):
+        own = [name for name in state.projects if caller.may(role, name)]
+        if len(own) != 1:
+            raise NotFound(
+                f"Name a project. You have the role '{role}' in: {', '.join(own) or 'none'}.",
+                field="project",
+            )
+        return own[0]
+    name = named or DEFAULT_PROJECT
+    if state.project(name) is None or not caller.may(Role.READ, name):
+        raise NotFound(
+            f"There is no project '{name}'; 'distroml project ls' lists yours.", field="project"
+        )
+    if not caller.may(role, name):
+        raise PermissionDenied(
+            f"This needs the role '{role}' in project '{name}'; ask its administrator."
+        )
+    return name
 
 
 async def newest_of(call: Call, job: Job, *, one_of_many: bool = False) -> Newest:

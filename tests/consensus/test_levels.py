@@ -145,7 +145,7 @@ class TestBesideTheFirstVersion:
         then, now = first_version.ask("fields"), first_version_driver.fields()
         commands = {kind.__name__ for kind in c.AnyCommand.__args__}
         added = {
-            f"{kind}.{field}"
+            "Requested.by" if field == "by" else f"{kind}.{field}"
             for kind, fields in now.items()
             for field in fields
             if kind in then and field not in then[kind]

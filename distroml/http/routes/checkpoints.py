@@ -36,7 +36,7 @@ from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
 from distroml.http.routes.jobs import accepted, replayed, write_of
-from distroml.http.table import Answer, Call, Route, job_of, json_response
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 from distroml.model import Checkpoint, Job
 from distroml.runtime.checkpoint.examination import Found
 from distroml.spec import Checkpointing, JobSpec
@@ -305,6 +305,7 @@ ROUTES = (
         name="getCheckpoints",
         summary="Committed checkpoints that are kept, oldest first",
         tag="checkpoints",
+        access=Access.READ,
         handler=get_checkpoints,
         query=Read,
         answers=(Answer(200, "Checkpoints", views.CheckpointList),),
@@ -315,6 +316,7 @@ ROUTES = (
         name="getCheckpoint",
         summary="One checkpoint with its files and tensors",
         tag="checkpoints",
+        access=Access.READ,
         handler=get_checkpoint,
         query=Read,
         answers=(Answer(200, "The checkpoint", views.CheckpointDetail),),
@@ -326,6 +328,7 @@ ROUTES = (
         name="removeCheckpoint",
         summary="Remove a checkpoint and its files",
         tag="checkpoints",
+        access=Access.SUBMIT,
         handler=remove_checkpoint,
         write=True,
         answers=(Answer(204, "It is forgotten; its files go soon"),),
@@ -336,6 +339,7 @@ ROUTES = (
         name="exportCheckpoint",
         summary="One plain safetensors file, verified",
         tag="checkpoints",
+        access=Access.READ,
         handler=export,
         query=ExportQuery,
         answers=(Answer(200, "The file", content_type=limits.BYTES_TYPE),),
@@ -348,6 +352,7 @@ ROUTES = (
         name="verifyCheckpoint",
         summary="Compare every byte with what was committed",
         tag="checkpoints",
+        access=Access.SUBMIT,
         handler=verify,
         answers=(Answer(200, "What became of each file", views.VerificationView),),
         errors=_STORE_ERRORS,
@@ -358,6 +363,7 @@ ROUTES = (
         name="requestCheckpoint",
         summary="Have a running job save a checkpoint now",
         tag="checkpoints",
+        access=Access.SUBMIT,
         handler=request_checkpoint,
         write=True,
         answers=(Answer(202, "The request's number", views.SaveRequestView),),
@@ -368,6 +374,7 @@ ROUTES = (
         name="importCheckpoints",
         summary="Register the checkpoints that a store has",
         tag="checkpoints",
+        access=Access.CLUSTER_ADMIN,
         handler=import_checkpoints,
         body=ImportRequest,
         answers=(Answer(200, "What was found", views.ImportView),),

@@ -18,7 +18,7 @@ from distroml.errors import (
 from distroml.http import cluster_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
-from distroml.http.table import Answer, Call, Route, json_response
+from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.model import GONE, NodeStatus
 
 TRANSFER_TIMEOUT_S = 5.0
@@ -117,6 +117,7 @@ _READS = tuple(
         name=f"getCluster{noun.capitalize()}",
         summary=summary,
         tag="cluster",
+        access=Access.READ,
         handler=handler,
         query=Read,
         answers=(Answer(200, summary, body),),
@@ -138,6 +139,7 @@ ROUTES = (
         name="transferLeadership",
         summary="Hand leadership to another voter, at any node",
         tag="cluster",
+        access=Access.CLUSTER_ADMIN,
         handler=post_leader,
         body=LeaderRequest,
         answers=(Answer(200, "The leader, its term and address", views.LeaderView),),
@@ -150,6 +152,7 @@ ROUTES = (
         name="drainNode",
         summary="Move a node's ranks elsewhere after a whole step, or let it have some again",
         tag="cluster",
+        access=Access.CLUSTER_ADMIN,
         handler=post_drain,
         body=DrainRequest,
         answers=(Answer(200, "All nodes, their status and last heartbeat", views.NodeList),),

@@ -10,7 +10,7 @@ from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, 
 from distroml.http import limits
 from distroml.http.limits import Query
 from distroml.http.patience import patient_answer
-from distroml.http.table import Answer, Call, Route
+from distroml.http.table import Access, Answer, Call, Route
 from distroml.runtime.blobs.uploads import Upload
 from distroml.spec import JobSpec
 
@@ -58,6 +58,7 @@ ROUTES = (
         name="offerCode",
         summary="Offer a directory of code",
         tag="code",
+        access=Access.SUBMIT,
         handler=offer,
         body=trees.Tree,
         answers=(_UPLOAD,),
@@ -69,6 +70,7 @@ ROUTES = (
         name="uploadCode",
         summary="Send the missing files of offered code",
         tag="code",
+        access=Access.SUBMIT,
         handler=upload,
         takes_bytes=True,
         answers=(_UPLOAD,),

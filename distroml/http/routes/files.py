@@ -13,7 +13,7 @@ from distroml.errors import FilesAway, FilesLost, InvalidRequest, StoreError
 from distroml.http import file_views
 from distroml.http.attachments import attachment, send
 from distroml.http.limits import BYTES_TYPE, Read
-from distroml.http.table import Answer, Call, Route, job_of, json_response
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 from distroml.trees import MAX_PATH_BYTES
 
 
@@ -72,6 +72,7 @@ ROUTES = (
         name="listFiles",
         summary="List the files that a job's script wrote",
         tag="files",
+        access=Access.READ,
         handler=list_files,
         query=FilesQuery,
         answers=(Answer(200, "A page of files", file_views.JobFileList),),
@@ -83,6 +84,7 @@ ROUTES = (
         name="getFile",
         summary="Download a file that a job's script wrote",
         tag="files",
+        access=Access.READ,
         handler=get_file,
         query=Read,
         answers=(

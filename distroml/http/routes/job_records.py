@@ -11,7 +11,7 @@ from distroml.errors import InvalidRequest
 from distroml.http import views
 from distroml.http.limits import Read
 from distroml.http.streams import StreamQuery, events, stream
-from distroml.http.table import Answer, Call, Route, job_of, json_response
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 
 MAX_METRIC_NAMES = 64
 
@@ -153,6 +153,7 @@ ROUTES = (
         name="getMetrics",
         summary="Metrics over steps",
         tag="jobs",
+        access=Access.READ,
         handler=get_metrics,
         query=MetricsQuery,
         answers=(Answer(200, "Series by metric", MetricsView),),
@@ -163,6 +164,7 @@ ROUTES = (
         name="getLogs",
         summary="The newest lines that the workers wrote",
         tag="jobs",
+        access=Access.READ,
         handler=get_logs,
         query=LogsQuery,
         answers=(Answer(200, "Lines", LogsView),),
@@ -173,6 +175,7 @@ ROUTES = (
         name="getIncidents",
         summary="Failures and the recoveries from them, oldest first",
         tag="jobs",
+        access=Access.READ,
         handler=get_incidents,
         query=Read,
         answers=(Answer(200, "Incidents", views.IncidentList),),
@@ -183,6 +186,7 @@ ROUTES = (
         name="streamJob",
         summary="Follow a job: WebSocket on upgrade, Server-Sent Events otherwise",
         tag="jobs",
+        access=Access.READ,
         handler=stream,
         query=StreamQuery,
         answers=(_SWITCH, _SSE),
@@ -195,6 +199,7 @@ ROUTES = (
         name="streamJobEvents",
         summary="Follow a job by Server-Sent Events",
         tag="jobs",
+        access=Access.READ,
         handler=events,
         query=StreamQuery,
         answers=(_SSE,),

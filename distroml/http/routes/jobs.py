@@ -34,7 +34,7 @@ from distroml.errors import (
 from distroml.http import limits, views
 from distroml.http.limits import Query, Read
 from distroml.http.problems import from_outcome
-from distroml.http.table import Answer, Call, Route, job_of, json_response, newest_of
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, newest_of
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.spec import JobSpec, parse_spec
 
@@ -305,6 +305,7 @@ ROUTES = (
         name="submitJob",
         summary="Submit a job",
         tag="jobs",
+        access=Access.SUBMIT,
         handler=submit,
         body=JobSpec,
         write=True,
@@ -317,6 +318,7 @@ ROUTES = (
         name="listJobs",
         summary="List jobs, newest first",
         tag="jobs",
+        access=Access.READ,
         handler=list_jobs,
         query=ListQuery,
         answers=(Answer(200, "A page of jobs", views.JobList),),
@@ -327,6 +329,7 @@ ROUTES = (
         name="getJob",
         summary="Look at a job",
         tag="jobs",
+        access=Access.READ,
         handler=get_job,
         query=Read,
         answers=(_JOB,),
@@ -337,6 +340,7 @@ ROUTES = (
         name="deleteJob",
         summary="Cancel an active job, or remove a finished one",
         tag="jobs",
+        access=Access.SUBMIT,
         handler=cancel_or_remove,
         query=DeleteQuery,
         write=True,
@@ -351,6 +355,7 @@ ROUTES = (
         name="stopJob",
         summary="Stop an active job after a final checkpoint",
         tag="jobs",
+        access=Access.SUBMIT,
         handler=stop,
         write=True,
         answers=(Answer(202, "The job, stopping", views.JobView),),

@@ -14,7 +14,7 @@ from distroml.errors import NotFound, Unavailable
 from distroml.http import problems
 from distroml.http.cluster_views import HealthView, ReadyView
 from distroml.http.limits import Query
-from distroml.http.table import Answer, Call, Route, json_response
+from distroml.http.table import Access, Answer, Call, Route, json_response
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
@@ -109,6 +109,7 @@ ROUTES = (
         name="getHealth",
         summary="Whether this process serves, with details",
         tag="operations",
+        access=Access.PUBLIC,
         handler=get_health,
         answers=(Answer(200, "Health", HealthView),),
         gated=False,
@@ -119,6 +120,7 @@ ROUTES = (
         name="getReady",
         summary="Whether this node can serve: it has a leader and applied the log",
         tag="operations",
+        access=Access.PUBLIC,
         handler=get_ready,
         answers=(Answer(200, "Ready", ReadyView),),
         errors=(Unavailable,),
@@ -130,6 +132,7 @@ ROUTES = (
         name="getPrometheus",
         summary="Metrics in the Prometheus text format",
         tag="operations",
+        access=Access.READ,
         handler=get_metrics,
         answers=(Answer(200, "Metrics", content_type="text/plain"),),
         gated=False,
@@ -140,6 +143,7 @@ ROUTES = (
         name="getOpenapi",
         summary="This description",
         tag="operations",
+        access=Access.PUBLIC,
         handler=get_openapi,
         answers=(Answer(200, "OpenAPI 3.1"),),
     ),
@@ -149,6 +153,7 @@ ROUTES = (
         name="getProblem",
         summary="What a problem type means",
         tag="operations",
+        access=Access.PUBLIC,
         handler=get_problem,
         answers=(Answer(200, "Explanation", problems.Explanation),),
     ),
@@ -158,6 +163,7 @@ ROUTES = (
         name="getDashboard",
         summary="The dashboard",
         tag="operations",
+        access=Access.PUBLIC,
         handler=get_dashboard,
         answers=(Answer(200, "HTML page", content_type="text/html"),),
     ),

@@ -9,7 +9,7 @@ from distroml.errors import Conflict
 from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.problems import from_outcome
-from distroml.http.table import Answer, Call, Route, json_response
+from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.upgrade_views import ClusterView, cluster_view
 
 
@@ -50,6 +50,7 @@ ROUTES = (
         name="getCluster",
         summary="The level that the cluster works at, and what each node knows",
         tag="cluster",
+        access=Access.READ,
         handler=get_cluster,
         query=Read,
         answers=_ANSWERS,
@@ -60,6 +61,7 @@ ROUTES = (
         name="finishUpgrade",
         summary="Finish an upgrade: begin to use what all nodes know by now",
         tag="cluster",
+        access=Access.CLUSTER_ADMIN,
         handler=finish,
         answers=_ANSWERS,
         errors=(Conflict,),

@@ -1,0 +1,43 @@
+"""What the methods of all nouns share, and how a blocking method is made of an asynchronous one."""
+
+from __future__ import annotations
+
+import functools
+import secrets
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar
+from urllib.parse import quote
+
+from distroml.client.transport import Transport
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+class Calls:
+    """A part of ``AsyncClient``."""
+
+    _transport: Transport
+
+
+def blocking(
+    method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[Any, _P], _T]:
+    """The method of ``Client`` that waits for ``method`` of its ``AsyncClient``."""
+
+    @functools.wraps(method)
+    def wait(client: Any, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        result: _T = client._run(method(client._client, *args, **kwargs))
+        return result
+
+    return wait
+
+
+def job_path(job_id: str, *parts: str) -> str:
+    """The path of a job, or of something of it."""
+    return "/".join(("/api/jobs", quote(job_id, safe=""), *parts))
+
+
+def new_key() -> str:
+    """A fresh ``Idempotency-Key``."""
+    return secrets.token_hex(16)

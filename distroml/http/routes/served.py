@@ -1,0 +1,17 @@
+"""All routes that a node serves."""
+
+from __future__ import annotations
+
+from distroml.http.routes import checkpoints, cluster, code, files, job_records, jobs, ops, upgrade
+from distroml.http.table import Route
+
+ROUTES: tuple[Route, ...] = (
+    *jobs.ROUTES,
+    *job_records.ROUTES,
+    *checkpoints.ROUTES,
+    *code.ROUTES,
+    *files.ROUTES,
+    *cluster.ROUTES,
+    *upgrade.ROUTES,
+    *ops.ROUTES,
+)
