@@ -9,7 +9,7 @@ from distroml.cli import progress
 from distroml.model import ACTIVE, STOPPED, TERMINAL, WAITING, JobStatus, NodeStatus
 
 ROOT = Path(__file__).parent.parent
-DASHBOARD = (ROOT / "distroml/http/static/index.html").read_text()
+DASHBOARD = (ROOT / "distroml/http/static/main.js").read_text()
 PICTURE = (ROOT / "docs/architecture/coordinator.md").read_text().split("```")[1]
 SHOWN = {*JobStatus, STOPPED}
 """How a job stands or has ended."""

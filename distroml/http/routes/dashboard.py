@@ -1,0 +1,103 @@
+"""The dashboard's page and the files that it loads. They are public: all that it shows comes from the API."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import cache
+from importlib import resources
+from pathlib import PurePath
+
+from aiohttp import web
+from msgspec import Struct
+
+from distroml.errors import NotFound
+from distroml.http.limits import Query
+from distroml.http.table import Access, Answer, Call, Route
+
+PAGE = "index.html"
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'"
+)
+"""Nothing inline, nothing from elsewhere, and no string ever becomes markup.
+
+'self' does not let in what a job has written: that is served as bytes, with ``nosniff``.
+"""
+_TYPES = {
+    ".html": "text/html",
+    ".js": "text/javascript",
+    ".css": "text/css",
+    ".svg": "image/svg+xml",
+}
+
+
+class _File(Struct, frozen=True):
+    body: bytes
+    content_type: str
+    etag: str
+
+
+async def get_dashboard(call: Call, query: Query) -> web.StreamResponse:
+    """The dashboard: one page that needs nothing but this node."""
+    return _respond(call.request, _files()[PAGE])
+
+
+async def get_dashboard_file(call: Call, query: Query) -> web.StreamResponse:
+    """A script, stylesheet or image of the dashboard. Their names may change with any version."""
+    name = call.request.match_info["name"]
+    file = _files().get(name)
+    if file is None:
+        raise NotFound(f"The dashboard has no file '{name[:100]}'; reload its page.", field="name")
+    return _respond(call.request, file)
+
+
+def _respond(request: web.Request, file: _File) -> web.Response:
+    headers = {
+        "Content-Security-Policy": POLICY,
+        "Referrer-Policy": "no-referrer",
+        "Cache-Control": "no-cache",  # asked for each time, so that an upgrade shows at once
+        "ETag": f'"{file.etag}"',
+    }
+    if any(tag.value == file.etag for tag in request.if_none_match or ()):
+        return web.Response(status=304, headers=headers)
+    return web.Response(
+        body=file.body, content_type=file.content_type, charset="utf-8", headers=headers
+    )
+
+
+@cache
+def _files() -> dict[str, _File]:
+    """All are read at once: they belong to one version, and no name from a request reaches the disk."""
+    found = {}
+    for entry in resources.files("distroml.http").joinpath("static").iterdir():
+        if content_type := _TYPES.get(PurePath(entry.name).suffix):
+            body = entry.read_bytes()
+            found[entry.name] = _File(body, content_type, hashlib.sha256(body).hexdigest()[:32])
+    return found
+
+
+_UNCHANGED = Answer(304, "The same as If-None-Match names")
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/",
+        name="getDashboard",
+        summary="The dashboard",
+        tag="operations",
+        access=Access.PUBLIC,
+        handler=get_dashboard,
+        answers=(Answer(200, "HTML page", content_type="text/html"), _UNCHANGED),
+    ),
+    Route(
+        method="GET",
+        path="/static/{name}",
+        name="getDashboardFile",
+        summary="A file that the dashboard loads",
+        tag="operations",
+        access=Access.PUBLIC,
+        handler=get_dashboard_file,
+        answers=(Answer(200, "The file", content_type="*/*"), _UNCHANGED),
+    ),
+)
