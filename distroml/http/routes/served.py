@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from distroml.http.routes import checkpoints, cluster, code, files, job_records, jobs, ops, upgrade
+from distroml.http.routes import (
+    checkpoints,
+    cluster,
+    code,
+    dashboard,
+    files,
+    job_records,
+    jobs,
+    ops,
+    upgrade,
+)
 from distroml.http.table import Route
 
 ROUTES: tuple[Route, ...] = (
@@ -13,5 +23,6 @@ ROUTES: tuple[Route, ...] = (
     *files.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
+    *dashboard.ROUTES,
     *ops.ROUTES,
 )
