@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-MAX_TAGS = 32
+from distroml.errors import InvalidSpec
 
-TagName = Annotated[str, Meta(min_length=1, max_length=63)]
+MAX_TAGS = 32
+MAX_PARAMS = 64
+MAX_NAME_CHARACTERS = 63
+MAX_VALUE_CHARACTERS = 128
+
+TagName = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARACTERS)]
+TagValue = Annotated[str, Meta(max_length=MAX_VALUE_CHARACTERS)]
 Tags = Annotated[
-    dict[TagName, Annotated[str, Meta(max_length=128)]],
+    dict[TagName, TagValue],
     Meta(
         max_length=MAX_TAGS,
         description="names with values to find the job by; a value may be empty",
@@ -18,6 +25,13 @@ Tags = Annotated[
 ]
 Notes = Annotated[str, Meta(max_length=2000, description="free text about the job")]
 Group = Annotated[str, Meta(max_length=63, description="a name that related jobs share")]
+Params = Annotated[
+    dict[TagName, bool | int | float | TagValue],
+    Meta(
+        max_length=MAX_PARAMS,
+        description="further parameters to compare runs by, such as those in a configuration file; workers do not get them",
+    ),
+]
 
 
 class Labels(Struct, frozen=True, gc=False, kw_only=True):
@@ -26,3 +40,75 @@ class Labels(Struct, frozen=True, gc=False, kw_only=True):
     tags: Tags = {}
     notes: Notes = ""
     group: Group = ""
+
+
+class LabelChange(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
+    """What to change. Tags and fields that it does not name stay as they are."""
+
+    tags: Annotated[
+        dict[TagName, TagValue | None],
+        Meta(max_length=2 * MAX_TAGS, description="null removes a tag"),
+    ] = {}
+    notes: Notes | None = None
+    group: Group | None = None
+
+    def applied_to(self, labels: Labels) -> Labels:
+        """The labels after the change."""
+        tags = {**labels.tags, **self.tags}
+        return Labels(
+            tags={name: value for name, value in tags.items() if value is not None},
+            notes=labels.notes if self.notes is None else self.notes,
+            group=labels.group if self.group is None else self.group,
+        )
+
+
+def split_tag(text: str) -> tuple[str, str | None]:
+    """Name and value of ``name=value``; a name alone has the value None."""
+    name, equals, value = text.partition("=")
+    return name.strip(), value.strip() if equals else None
+
+
+def plain_tags(tags: object) -> dict[str, str | None]:
+    """Tags as people write them (one word, a list of ``name`` or ``name=value``, numbers as values), as text by name.
+
+    Raises:
+        InvalidSpec: a name or value cannot be one.
+    """
+    if not isinstance(tags, Mapping):
+        words = tags if isinstance(tags, list | tuple | set | frozenset) else [tags]
+        pairs = (split_tag(_text(word, "tags")) for word in words)
+        tags = {name: value or "" for name, value in pairs}
+    return dict(_tag(_text(name, "tags"), value) for name, value in tags.items())
+
+
+def with_plain_tags(document: Any) -> Any:
+    """A job specification with its tags as ``Tags``; the same object if it has none."""
+    if not isinstance(document, dict) or document.get("tags") is None:
+        return document
+    tags = plain_tags(document["tags"])
+    return document | {"tags": {name: value or "" for name, value in tags.items()}}
+
+
+def _tag(name: str, value: object) -> tuple[str, str | None]:
+    if not 1 <= len(name) <= MAX_NAME_CHARACTERS:
+        raise InvalidSpec(
+            f"tags: a name has 1 to {MAX_NAME_CHARACTERS} characters; {name[:100]!r} has {len(name)}.",
+            field="tags",
+        )
+    field = f"tags.{name}"
+    text = None if value is None else _text(value, field)
+    if text and len(text) > MAX_VALUE_CHARACTERS:
+        raise InvalidSpec(
+            f"{field}: a value has at most {MAX_VALUE_CHARACTERS} characters, not {len(text)}. Longer text belongs in the notes.",
+            field=field,
+        )
+    return name, text
+
+
+def _text(value: object, field: str) -> str:
+    if not isinstance(value, str | int | float):
+        raise InvalidSpec(
+            f'{field}: expected text or a number, as in {{"data": "v2"}} or ["baseline", "data=v2"].',
+            field=field,
+        )
+    return str(value).lower() if isinstance(value, bool) else str(value)

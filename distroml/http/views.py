@@ -129,6 +129,15 @@ class JobView(Struct, frozen=True, kw_only=True):
     job_id: str
     run_id: str
     name: str
+    project: str
+    submitted_by: Annotated[str, Meta(description="empty where the cluster had no accounts")]
+    tags: Annotated[
+        dict[str, str],
+        Meta(description="as they are now; spec has those that it was submitted with"),
+    ]
+    notes: str
+    group: str
+    world_size: Annotated[int, Meta(description="workers that it asks for")]
     status: JobStatus
     outcome: Annotated[str | None, Meta(description=OUTCOME_MEANING)]
     reason: Annotated[
@@ -234,12 +243,18 @@ def job_view(
     mine = _facts_of_job(job, facts)
     step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
     total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
-    saved = job.newest_checkpoint()
+    saved, labels = job.newest_checkpoint(), job.labels
     metrics = with_result(job, newest.values)
     return JobView(
         job_id=job.job_id,
         run_id=job.run_id,
         name=job.name,
+        project=job.project,
+        submitted_by=job.submitted_by,
+        tags=labels.tags,
+        notes=labels.notes,
+        group=labels.group,
+        world_size=job.spec.resources.workers,
         status=job.status,
         outcome=job.outcome,
         reason=_reason(job, waiting),

@@ -1,0 +1,36 @@
+"""Keeping the list of jobs in order: labels are changed, and ended jobs are removed many at a time."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from distroml.commands.base import Write
+from distroml.labels import LabelChange
+from distroml.model import Job
+from distroml.selection import Selection
+
+PURGE_BATCH: Final = 200
+"""Jobs that one entry removes. Each node lets go of their histories within one turn of its event loop."""
+
+
+class LabelJob(Write, frozen=True, gc=False, kw_only=True):
+    """Change tags, notes or group. It holds the change and not its result, so that concurrent changes all count."""
+
+    job_id: str
+    change: LabelChange
+
+
+class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
+    """Forget the first ``PURGE_BATCH`` ended jobs that are selected when it is applied. Its outcome names them."""
+
+    selection: Selection
+    ended_before: float | None = None
+
+    def removes(self, job: Job) -> bool:
+        """Whether the job is one of those that are meant."""
+        ended_at = job.finished_at or job.changed_at
+        is_old = self.ended_before is None or ended_at <= self.ended_before
+        return is_old and job.terminal and self.selection.matches(job)
+
+
+HousekeepingCommand = LabelJob | PurgeJobs
