@@ -30,7 +30,7 @@ class HistoryView:
 
     def __init__(self, store: HistoryStore, caught_up: Callable[[str], Awaitable[None]]) -> None:
         self._store = store
-        self._caught_up = caught_up
+        self.caught_up = caught_up
         self._queries = HistoryQueries(store)
         self._newest = NewestValues(store)
         self.newest_known = self._newest.known
@@ -39,7 +39,7 @@ class HistoryView:
         store.listen(self._on_written)
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
-        await self._caught_up(job_id)
+        await self.caught_up(job_id)
         latest, complete = await self._queries.latest_metrics(job_id)
         values = {name: point.value for name, point in latest.items()}
         return LatestMetrics(values=values, complete=complete)
@@ -47,7 +47,7 @@ class HistoryView:
     async def metric_series(
         self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
     ) -> Series:
-        await self._caught_up(job_id)
+        await self.caught_up(job_id)
         found = await self._queries.metric_series(job_id, name, from_step, to_step, max_points)
         return Series(
             steps=tuple(point.step for point in found.points),
@@ -57,7 +57,7 @@ class HistoryView:
         )
 
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]:
-        await self._caught_up(job_id)
+        await self.caught_up(job_id)
         page = await self._queries.log_lines(job_id, rank=rank, tail=tail)
         return [
             LogLine(generation=one.generation, rank=one.rank, at=one.at, line=one.line)
