@@ -1,0 +1,100 @@
+"""Turns each command that somebody asked for into records of the audit trail.
+
+Project and target come from fields with conventional names, so a new command needs nothing here.
+No other field is copied: it might hold a secret.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml import levels
+from distroml.accounts import ALL_PROJECTS
+from distroml.commands import Entry, Outcome, Requested, SetNodeStatus
+from distroml.consensus.audit import OK, REMOVED, AuditRecord
+from distroml.consensus.state import ClusterState
+
+MAX_NAMED_JOBS: Final = 5
+MAX_TEXT_CHARACTERS: Final = 200
+
+_LEVEL: Final = levels.of_field(Requested, "by")
+_TARGET_FIELDS: Final = ("token_id", "webhook_id", "job_id", "name", "group", "level")
+
+
+def audited(
+    before: ClusterState, after: ClusterState, entry: Entry, outcome: Outcome
+) -> ClusterState:
+    """``after`` with the records of the entry that led to it. A replayed request has none."""
+    command = entry.command
+    if not isinstance(command, Requested) or command.by is None:
+        return after
+    if outcome.replayed or before.level < _LEVEL:
+        return after
+    audit = after.audit
+    for project, target in _targets(before, command).items():
+        record = AuditRecord(
+            number=audit.written + 1,
+            index=outcome.index,
+            at=entry.at,
+            who=command.by.name[:MAX_TEXT_CHARACTERS],
+            token_id=command.by.token_id,
+            address=command.by.address[:MAX_TEXT_CHARACTERS],
+            action=_action(command),
+            project=project[:MAX_TEXT_CHARACTERS],
+            target=target[:MAX_TEXT_CHARACTERS],
+            outcome=outcome.error or OK,
+        )
+        exists = project in ("", ALL_PROJECTS) or after.project(project) is not None
+        audit = audit.with_record(project if exists else REMOVED, record)
+    return replace(after, audit=audit)
+
+
+def _action(command: Requested) -> str:
+    if isinstance(command, SetNodeStatus) and command.drained is not None:
+        return "drain-node" if command.drained else "undrain-node"
+    return _hyphenated(type(command).__name__)
+
+
+@functools.cache
+def _hyphenated(name: str) -> str:
+    return re.sub(r"(?<!^)(?=[A-Z])", "-", name).lower()
+
+
+def _targets(state: ClusterState, command: Requested) -> dict[str, str]:
+    """What a command is about, by project."""
+    by_project: dict[str, list[str]] = {}
+    for job_id in getattr(command, "job_ids", ()):
+        job = state.jobs.get(job_id)
+        by_project.setdefault(job.project if job else "", []).append(job_id)
+    if by_project:
+        return {project: _listed(job_ids) for project, job_ids in by_project.items()}
+    named = (getattr(command, field, None) for field in _TARGET_FIELDS)
+    return {
+        _project(state, command): next(
+            (str(one) for one in named if one and isinstance(one, str | int)), ""
+        )
+    }
+
+
+def _project(state: ClusterState, command: Requested) -> str:
+    if job := state.jobs.get(getattr(command, "job_id", "")):
+        return job.project
+    if project := getattr(getattr(command, "spec", command), "project", None):
+        return str(getattr(project, "name", project))
+    if type(command).__name__.endswith("Project"):
+        return getattr(command, "name", "")
+    token = state.accounts.tokens.get(getattr(command, "token_id", ""))
+    roles = getattr(command, "roles", token.roles if token else {})
+    if ALL_PROJECTS in roles:
+        return ALL_PROJECTS
+    return next(iter(roles)) if len(roles) == 1 else ""
+
+
+def _listed(job_ids: Sequence[str]) -> str:
+    more = len(job_ids) - MAX_NAMED_JOBS
+    return " ".join(job_ids[:MAX_NAMED_JOBS]) + (f" and {more} more" if more > 0 else "")

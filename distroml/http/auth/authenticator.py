@@ -1,0 +1,251 @@
+"""From a request to its caller, and for how long that holds.
+
+A token that this node knows costs one hash and one lookup. Only what it does not know is slow, or
+counts against the address: a stranger behind the same proxy cannot lock valid tokens out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import itertools
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
+
+from aiohttp import hdrs, web
+
+from distroml import levels, tokens
+from distroml.accounts import ANYBODY, NOBODY, Caller, Token, TokenStatus
+from distroml.commands import Entry, Outcome
+from distroml.commands.accounts import InstallAdminToken
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, TooManyRequests, Unauthorized, Unavailable
+from distroml.http.auth.attempts import Attempts
+from distroml.http.auth.lease import RENEW_AFTER_S, Lease
+from distroml.model import Event
+
+COOKIE: Final = "distroml_session"
+USE_RESOLUTION_S: Final = 600.0
+"""A token's last use is replicated again once the known one is this old."""
+
+BELOW_LEVEL: Final = (
+    "This node was told to ask for tokens, but the cluster cannot have any until its upgrade is "
+    "finished. Run 'distroml upgrade finish' at a node that was started without --auth, "
+    "--admin-token-file and OpenID Connect."
+)
+_SIGNED_OUT: Final = "This browser session has ended; sign in again."
+
+_log = logging.getLogger(__name__)
+
+
+class _Node(Protocol):
+    @property
+    def name(self) -> str: ...
+    def state(self) -> ClusterState: ...
+    def caught_up(self) -> bool: ...
+    async def read_barrier(self, timeout_s: float) -> None: ...
+
+
+class Authenticator:
+    """Checks credentials against one node's copy of the replicated state.
+
+    Args:
+        closed: ask for credentials even while the state does not say so.
+        verify_jwt: checks bearer values that are not the cluster's own tokens.
+    """
+
+    def __init__(
+        self,
+        node: _Node,
+        *,
+        closed: bool = False,
+        verify_jwt: Callable[[str], Awaitable[Caller]] | None = None,
+        clock: Callable[[], float] = time.time,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.closed = closed
+        self._node = node
+        self._verify_jwt = verify_jwt
+        self._clock = clock
+        self._monotonic = monotonic
+        self._lease = Lease(node.read_barrier, monotonic)
+        self._attempts = Attempts()
+        self._used_at: dict[str, float] = {}
+        self._accounts = node.state().accounts
+        self._changed = asyncio.Event()
+
+    @property
+    def required(self) -> bool:
+        """Whether callers need credentials. It may become true at any time."""
+        return self.closed or self._node.state().accounts.required
+
+    @property
+    def cookie(self) -> str:
+        """The name of the session cookie. Browsers ignore ports, so each cluster has its own."""
+        first = next(iter(self._node.state().accounts.tokens), "")
+        return f"{COOKIE}_{tokens.digest(first)[:8]}"
+
+    async def authenticate(
+        self, request: web.BaseRequest, address: str, *, stale_ok: bool = False
+    ) -> Caller:
+        """Who sent a request: ``ANYBODY`` without accounts, ``NOBODY`` without credentials.
+
+        Args:
+            stale_ok: go by what this node knows even if it is cut off; for monitoring.
+
+        Raises:
+            Unauthorized: the credentials are not valid.
+            TooManyRequests: nor were many others from this address.
+            Unavailable: this node cannot tell now.
+        """
+        if not self.required:
+            return ANYBODY
+        header = request.headers.get(hdrs.AUTHORIZATION)
+        if header is None and self.cookie not in request.cookies:
+            return NOBODY
+        if not (self._lease.holds() or stale_ok or await self._lease.renew()):
+            raise self._cut_off()
+        if not (self._node.caught_up() and self._node.state().accounts.required):
+            raise self._not_ready()
+        if header is None:
+            return await self._of_cookie(request.cookies.get(self.cookie, ""))
+        scheme, _, bearer = header.partition(" ")
+        bearer = bearer.strip() if scheme.lower() == "bearer" else ""
+        token = self._find(bearer)
+        return await self._of_unknown(bearer, address) if token is None else self._use(token)
+
+    def missing(self) -> DistroMLError:
+        """The error for a request that needs credentials and has none."""
+        if self._below_level():
+            return Unavailable(BELOW_LEVEL)
+        return Unauthorized(
+            "This cluster asks for a token. Run 'distroml login', set DISTROML_TOKEN, or send "
+            "'Authorization: Bearer TOKEN'."
+        )
+
+    async def ended(self, caller: Caller) -> DistroMLError:
+        """Wait until a caller is no longer what ``authenticate`` said, and return why."""
+        try:
+            while True:
+                changed = self._changed
+                self._check_again(caller)
+                if self.required and not (self._lease.holds() or await self._lease.renew()):
+                    return self._cut_off()
+                wait_s = RENEW_AFTER_S
+                if caller.expires_at is not None:
+                    wait_s = min(wait_s, caller.expires_at - self._clock())
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await changed.wait()
+        except DistroMLError as error:
+            return error
+
+    def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
+        """Replica listener: wakes those who wait in ``ended``."""
+        accounts = self._node.state().accounts
+        if accounts is not self._accounts:
+            self._accounts = accounts
+            self._changed.set()
+            self._changed = asyncio.Event()
+
+    def take_uses(self, most: int) -> dict[str, float]:
+        """Hand over when tokens were used here, for those whose last use in the state is old."""
+        taken = list(itertools.islice(self._used_at, most))
+        return {token_id: self._used_at.pop(token_id) for token_id in taken}
+
+    def _find(self, bearer: str) -> Token | None:
+        try:
+            sha256 = tokens.hash_of(bearer)
+        except ValueError:
+            return None
+        token = self._node.state().accounts.tokens.get(tokens.id_of(sha256))
+        return token if token is not None and hmac.compare_digest(token.sha256, sha256) else None
+
+    def _use(self, token: Token) -> Caller:
+        now = self._clock()
+        if (status := token.status(now)) is not TokenStatus.ACTIVE:
+            raise Unauthorized(
+                f"Token '{token.name}' ({token.token_id}) is {status}; ask an admin for a new one."
+            )
+        if now - (token.last_used_at or 0) > USE_RESOLUTION_S:
+            self._used_at[token.token_id] = now
+        return token.caller()
+
+    async def _of_unknown(self, bearer: str, address: str) -> Caller:
+        if bearer and self._verify_jwt is not None and not bearer.startswith(tokens.PREFIX):
+            try:
+                return await self._verify_jwt(bearer)
+            except Unauthorized as error:
+                raise self._failed(address, error.detail) from None
+        try:
+            tokens.hash_of(bearer)
+        except ValueError:
+            raise self._failed(
+                address,
+                f"That is not a whole token. Send 'Authorization: Bearer {tokens.PREFIX}...', and "
+                "check that all of it was copied.",
+            ) from None
+        if not await self._lease.catch_up():  # it may have been made at another node just now
+            raise self._cut_off()
+        if (token := self._find(bearer)) is None:
+            raise self._failed(address, "This cluster has no such token; is it for another one?")
+        return self._use(token)
+
+    async def _of_cookie(self, cookie: str) -> Caller:
+        """A dead cookie is no failed try: a page goes on sending it, and has to learn to sign in."""
+        key = tokens.digest(cookie)
+        if key not in self._node.state().accounts.sessions and not await self._lease.catch_up():
+            raise self._cut_off()
+        caller = self._node.state().accounts.sessions.get(key)
+        if caller is None:
+            raise Unauthorized(_SIGNED_OUT)
+        self._check_again(caller)
+        return caller
+
+    def _check_again(self, caller: Caller) -> None:
+        accounts = self._node.state().accounts
+        if self.required and not caller.subject:
+            raise self.missing()
+        current = accounts.sessions.get(caller.session) if caller.session else caller
+        if current is None:
+            raise Unauthorized(_SIGNED_OUT)
+        if caller.token_id:
+            token = accounts.tokens.get(caller.token_id)
+            current = NOBODY if token is None else self._use(token)
+        if caller.expires_at is not None and caller.expires_at <= self._clock():
+            raise Unauthorized("These credentials have expired; sign in again.")
+        if current.roles != caller.roles:
+            raise Unavailable("Your roles have changed; send the request again.")
+
+    def _failed(self, address: str, detail: str) -> DistroMLError:
+        now_s = self._monotonic()
+        if wait_s := self._attempts.wait_s(address, now_s):
+            return TooManyRequests(
+                f"{detail} Too many wrong tokens came from this address; wait {wait_s} s.",
+                retry_after_s=wait_s,
+            )
+        self._attempts.failed(address, now_s)
+        if self._attempts.wait_s(address, now_s):
+            _log.warning("too many wrong tokens from %s", address)
+        return Unauthorized(detail)
+
+    def _below_level(self) -> bool:
+        node = self._node
+        return node.caught_up() and not levels.knows(node.state().level, InstallAdminToken)
+
+    def _not_ready(self) -> Unavailable:
+        if self._below_level():
+            return Unavailable(BELOW_LEVEL)
+        return Unavailable(
+            f"Node '{self._node.name}' has just started and does not know the tokens yet; try "
+            "again shortly or at another node."
+        )
+
+    def _cut_off(self) -> Unavailable:
+        return Unavailable(
+            f"Node '{self._node.name}' reaches no leader with a majority, so it cannot tell which "
+            "tokens are valid; try again shortly or at another node."
+        )

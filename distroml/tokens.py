@@ -1,0 +1,47 @@
+"""The text of a token: ``dml_<id>_<secret>``.
+
+The prefix lets people and secret scanners recognize one. The id is public. It is the beginning of
+the secret's SHA-256, so it also shows when a token was copied wrongly. The secret is 192 random
+bits, which no dictionary has: a slow or salted hash would add nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from typing import Final
+
+PREFIX: Final = "dml_"
+ID_DIGITS: Final = 16
+SECRET_BYTES: Final = 24
+
+_FORM: Final = re.compile(f"{PREFIX}([0-9a-f]{{{ID_DIGITS}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})")
+
+
+def new_token() -> str:
+    """A random token. It works once a cluster has its hash."""
+    secret = secrets.token_hex(SECRET_BYTES)
+    return f"{PREFIX}{id_of(digest(secret))}_{secret}"
+
+
+def hash_of(token: str) -> str:
+    """The SHA-256 of a token's secret.
+
+    Raises:
+        ValueError: it is not a whole token.
+    """
+    parts = _FORM.fullmatch(token)
+    if parts is None or id_of(sha256 := digest(parts[2])) != parts[1]:
+        raise ValueError("not a whole token")
+    return sha256
+
+
+def id_of(sha256: str) -> str:
+    """The id of the token that has this hash."""
+    return sha256[:ID_DIGITS]
+
+
+def digest(secret: str) -> str:
+    """What is stored in place of a secret."""
+    return hashlib.sha256(secret.encode(errors="replace")).hexdigest()
