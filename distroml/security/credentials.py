@@ -125,15 +125,17 @@ def _decode_key(line: str) -> bytes:
         return base64.b64decode(line, validate=True)
 
 
-def read_private(path: Path, *, what: str, field: str) -> bytes:
-    """The bytes of a file that only its owner (and at most its group, to read) may open.
+def read_private(
+    path: Path, *, what: str, field: str | None, max_bytes: int = MAX_FILE_BYTES, group: bool = True
+) -> bytes:
+    """The bytes of a file that only its owner may open, and with ``group`` its group may read.
 
     Raises:
         ConfigError: it cannot be read, is not a regular file, is too large, or others may read or
             change it.
     """
-    data, mode = _read(path, what, field)
-    if mode & _TOO_OPEN:
+    data, mode = _read(path, what, field, max_bytes)
+    if mode & _TOO_OPEN or (mode & stat.S_IRGRP and not group):
         raise ConfigError(
             f"{what} {path} has mode {stat.S_IMODE(mode):04o}: other users can read or change it. "
             f"Run: chmod 600 {path}",
@@ -142,31 +144,31 @@ def read_private(path: Path, *, what: str, field: str) -> bytes:
     return data
 
 
-def read_public(path: Path, *, what: str, field: str) -> bytes:
+def read_public(path: Path, *, what: str, field: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     """The bytes of a small file.
 
     Raises:
         ConfigError: it cannot be read, is not a regular file or is too large.
     """
-    return _read(path, what, field)[0]
+    return _read(path, what, field, max_bytes)[0]
 
 
-def _read(path: Path, what: str, field: str) -> tuple[bytes, int]:
+def _read(path: Path, what: str, field: str | None, max_bytes: int) -> tuple[bytes, int]:
     try:
         # Without O_NONBLOCK a FIFO given by mistake would hold up the start for ever.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(descriptor, "rb") as file:
             mode = os.fstat(descriptor).st_mode
-            data = file.read(MAX_FILE_BYTES + 1) if stat.S_ISREG(mode) else b""
+            data = file.read(max_bytes + 1) if stat.S_ISREG(mode) else b""
     except OSError as error:
         raise ConfigError(
             f"{what} {path} cannot be read: {error.strerror or error}.", field=field
         ) from None
     if not stat.S_ISREG(mode):
         raise ConfigError(f"{what} {path} is not a plain file.", field=field)
-    if len(data) > MAX_FILE_BYTES:
+    if len(data) > max_bytes:
         raise ConfigError(
-            f"{what} {path} is larger than {MAX_FILE_BYTES} bytes; is it the right file?",
+            f"{what} {path} is larger than {max_bytes} bytes; is it the right file?",
             field=field,
         )
     return data, mode

@@ -1,0 +1,154 @@
+"""The listener of an API with TLS.
+
+It accepts connections itself instead of giving asyncio a context. So each one gets the certificate of the moment,
+handshakes are bounded in number as well as in time, and who writes http:// is told so instead of being hung up on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections.abc import Callable
+from typing import Final
+
+from distroml.errors import ConfigError, InvalidRequest
+from distroml.http.crowd import raw_response
+from distroml.http.limits import HttpSettings
+from distroml.security.server_certificate import ServerCertificate, utc
+
+HANDSHAKE_TIMEOUT_S: Final = 10.0
+SHUTDOWN_TIMEOUT_S: Final = 30.0
+"""Time for a client to take the rest of a response, once its connection is being closed."""
+CONNECTIONS_PER_HANDSHAKE: Final = 4
+"""Handshakes use open files too, so their limit follows that of connections."""
+ACCEPT_PAUSE_S: Final = 0.1
+RELOAD_INTERVAL_S: Final = 2.0
+EXPIRY_WARNING_S: Final = 14 * 86_400.0
+_TLS_HANDSHAKE: Final = b"\x16"
+_log = logging.getLogger(__name__)
+
+
+class TlsListener:
+    """Hands each connection to a protocol made by ``serve``, once its handshake is done."""
+
+    def __init__(
+        self,
+        certificate: ServerCertificate,
+        serve: Callable[[], asyncio.BaseProtocol],
+        settings: HttpSettings,
+    ) -> None:
+        self._certificate = certificate
+        self._serve = serve
+        self._backlog = settings.backlog
+        self._handshakes_max = max(1, settings.connections_max // CONNECTIONS_PER_HANDSHAKE)
+        self._sockets: list[socket.socket] = []
+        self._tasks: list[asyncio.Task[None]] = []
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
+        """The oldest first."""
+
+    async def start(self, host: str, port: int) -> tuple[str, int]:
+        """Listen; port 0 takes a free one. Returns the address in use.
+
+        Raises:
+            OSError: the address cannot be bound.
+        """
+        loop = asyncio.get_running_loop()
+        # asyncio binds, so that names with several addresses and their errors are as without TLS.
+        async with await loop.create_server(self._serve, host, port, start_serving=False) as bound:
+            self._sockets = [one.dup() for one in bound.sockets]
+        for listening in self._sockets:
+            listening.listen(self._backlog)
+            self._tasks.append(asyncio.create_task(self._accept(listening)))
+        self._tasks.append(asyncio.create_task(_keep_current(self._certificate)))
+        address = self._sockets[0].getsockname()
+        return str(address[0]), int(address[1])
+
+    async def stop(self) -> None:
+        """Stop listening and end all handshakes. Connections that were handed over stay."""
+        tasks = [*self._tasks, *self._handshakes]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for listening in self._sockets:
+            listening.close()
+
+    async def _accept(self, listening: socket.socket) -> None:
+        while True:
+            try:
+                connection, _ = listening.accept()
+            except BlockingIOError:
+                await _readable(listening)
+                continue
+            except OSError as error:  # such as too many open files
+                _log.debug("cannot accept a connection: %s", error)
+                await asyncio.sleep(ACCEPT_PAUSE_S)
+                continue
+            task = asyncio.create_task(self._greet(connection))
+            self._handshakes[task] = connection
+            task.add_done_callback(lambda done: self._handshakes.pop(done).close())
+            if len(self._handshakes) > self._handshakes_max:
+                # The oldest makes room: if the newest were refused, silent connections would lock everybody out.
+                oldest = next(iter(self._handshakes))
+                oldest.cancel()
+                await asyncio.wait([oldest])
+
+    async def _greet(self, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # a client that fails, leaves or takes too long
+            connection.setblocking(False)
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await _readable(connection)
+                if connection.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
+                    await _refuse_plain_http(connection)
+                    return
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    self._serve,
+                    socket.socket(
+                        fileno=connection.detach()
+                    ),  # from here on the transport closes it
+                    ssl=self._certificate.context,
+                    ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+                )
+
+
+async def _readable(one: socket.socket) -> None:
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(one, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(one)
+
+
+async def _refuse_plain_http(connection: socket.socket) -> None:
+    error = InvalidRequest("This port speaks TLS: write https:// in front of its address.")
+    connection.send(raw_response(error))
+    connection.shutdown(socket.SHUT_WR)
+    # Closing with the request unread would reset the connection, and the answer would be lost.
+    while connection.recv(65_536):
+        await _readable(connection)
+
+
+async def _keep_current(certificate: ServerCertificate) -> None:
+    """Follow the files, and say each trouble once."""
+    said = ""
+    while True:
+        try:
+            if await asyncio.to_thread(certificate.reload, time.time()):
+                _log.info("the API has a new certificate, valid to %s", utc(certificate.expires_at))
+            trouble = _expiry_warning(certificate, time.time())
+        except ConfigError as error:
+            trouble = f"the API keeps its previous certificate: {error.detail}"
+        if trouble and trouble != said:
+            _log.warning("%s", trouble)
+        said = trouble
+        await asyncio.sleep(RELOAD_INTERVAL_S)
+
+
+def _expiry_warning(certificate: ServerCertificate, now: float) -> str:
+    if certificate.expires_at - now > EXPIRY_WARNING_S:
+        return ""
+    verb = "expires" if certificate.expires_at > now else "expired"
+    return f"the API's certificate {verb} on {utc(certificate.expires_at)}; replace {certificate.path} and its key"

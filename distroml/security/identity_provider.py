@@ -1,0 +1,134 @@
+"""An OpenID Connect provider as both sides know it: nodes check its tokens, and clients ask it for them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from distroml.accounts import Role
+from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
+from distroml.security.trust import is_confidential, trusting
+
+TIMEOUT_S: Final = 5.0
+"""Less than a client waits for a silent node."""
+MAX_ANSWER_BYTES: Final = 2**20
+MAX_SAID_CHARS: Final = 300
+_T = TypeVar("_T")
+
+
+class Grant(Struct, frozen=True):
+    """The members of a group have a role in a project."""
+
+    group: str
+    project: str
+    role: Role
+
+
+class OidcSettings(Struct, frozen=True, kw_only=True):
+    """Whose tokens a node accepts, and what their claims mean."""
+
+    issuer: str
+    client_id: str
+    audience: str
+    scopes: str
+    roles_claim: str
+    grants: tuple[Grant, ...] = ()
+    authorities: str = ""
+    """PEM; empty: those of the system."""
+
+
+class Endpoints(Struct, frozen=True, kw_only=True):
+    """What is used of the discovery document."""
+
+    issuer: str
+    jwks_uri: str
+    token_endpoint: str | None = None
+    device_authorization_endpoint: str | None = None
+    revocation_endpoint: str | None = None
+
+
+class _OAuthError(Struct):
+    error: str
+    error_description: str | None = None
+
+
+class ProviderRefused(Unauthorized):
+    """An OAuth error response; ``code`` is such as ``invalid_grant``."""
+
+    def __init__(self, code: str, description: str | None) -> None:
+        said = f"{code}: {description}" if description else code
+        super().__init__(f"The identity provider refused ({said[:MAX_SAID_CHARS]}).")
+        self.code = code
+
+
+async def discover(issuer: str, authorities: str) -> Endpoints:
+    """The provider's endpoints. Raises as ``ask`` does."""
+    url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
+    endpoints = await ask(url, Endpoints, authorities)
+    if endpoints.issuer.rstrip("/") != issuer.rstrip("/"):
+        raise _unusable(url, f"it calls itself {endpoints.issuer!r}, so oidc_issuer must say that")
+    return endpoints
+
+
+async def ask(
+    url: str, kind: type[_T], authorities: str, form: Mapping[str, str] | None = None
+) -> _T:
+    """GET a document, or POST ``form`` for one. No redirect is followed.
+
+    Raises:
+        ProviderRefused: it refused the form.
+        Unavailable: it cannot be reached in a safe way, or its answer makes no sense.
+    """
+    status, raw = await _exchange(url, authorities, form)
+    try:
+        if status == 200:
+            return msgspec.json.decode(raw or b"{}", type=kind)
+        if form is not None and 400 <= status < 500:
+            refusal = msgspec.json.decode(raw, type=_OAuthError)
+            raise ProviderRefused(refusal.error, refusal.error_description)
+    except UNDECODABLE as error:
+        raise _unusable(url, f"HTTP {status} with an unexpected body: {error}") from None
+    raise _unusable(url, f"HTTP {status}")
+
+
+async def _exchange(
+    url: str, authorities: str, form: Mapping[str, str] | None
+) -> tuple[int, bytes]:
+    import aiohttp  # costs more than the rest of the command line
+
+    if not is_confidential(url):
+        raise _unusable(url, "it is neither https:// nor on this machine")
+    timeout, method = aiohttp.ClientTimeout(total=TIMEOUT_S), "GET" if form is None else "POST"
+    try:
+        async with (
+            # HTTPS_PROXY counts: many clusters have no other way out.
+            aiohttp.ClientSession(timeout=timeout, trust_env=url.startswith("https:")) as session,
+            session.request(
+                method,
+                url,
+                data=form,
+                headers={"Accept": "application/json"},
+                ssl=trusting(authorities),
+                allow_redirects=False,
+            ) as response,
+        ):
+            raw = bytearray()
+            async for chunk in response.content.iter_any():
+                raw += chunk
+                if len(raw) > MAX_ANSWER_BYTES:
+                    raise _unusable(url, f"its answer has more than {MAX_ANSWER_BYTES} bytes")
+            return response.status, bytes(raw)
+    except aiohttp.ClientConnectorCertificateError:
+        why = "its certificate is not trusted; name its authority with --oidc-ca on nodes, SSL_CERT_FILE on clients"
+    except aiohttp.ClientHttpProxyError as error:  # its text may have the proxy's password
+        why = f"the proxy answered HTTP {error.status}"
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        why = str(error) or f"no answer within {TIMEOUT_S:g} s"
+    raise _unusable(url, why)
+
+
+def _unusable(url: str, why: str) -> Unavailable:
+    return Unavailable(f"The identity provider at {url} cannot be used: {why[:MAX_SAID_CHARS]}.")

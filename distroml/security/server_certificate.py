@@ -1,0 +1,140 @@
+"""The certificate that a node's API shows to clients, and its replacement while the node runs."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
+
+from distroml.errors import ConfigError
+from distroml.security.credentials import read_private, read_public
+from distroml.security.trust import certificates_in
+from distroml.text.decoding import saved_as
+
+_NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""
+
+
+class _Loaded(NamedTuple):
+    context: ssl.SSLContext
+    valid_from: float
+    expires_at: float
+    digest: bytes
+    """Of both files. Times and sizes do not show every change, such as a symbolic link that was repointed."""
+
+
+class ServerCertificate:
+    """A certificate (with its chain) and key in two PEM files.
+
+    One that has expired is taken at the start: the node still has to vote and to run its workers.
+
+    Args:
+        setting: ``https`` or ``tls``, for errors that name ``https_cert`` or ``tls_key``.
+
+    Raises:
+        ConfigError: the files cannot be read or do not belong together.
+    """
+
+    def __init__(self, certificate: Path, key: Path, *, setting: str = "https") -> None:
+        self.path, self._key_path = certificate.absolute(), key.absolute()  # links stay links
+        self._field, self._key_field = f"{setting}_cert", f"{setting}_key"
+        self._loaded = self._load(*self._read())
+
+    @property
+    def context(self) -> ssl.SSLContext:
+        """For the next connection."""
+        return self._loaded.context
+
+    @property
+    def expires_at(self) -> float:
+        return self._loaded.expires_at
+
+    def reload(self, now: float) -> bool:
+        """Use what the files hold now; returns whether that is new.
+
+        Raises:
+            ConfigError: it cannot be used; the previous certificate stays.
+        """
+        pair = self._read()
+        if _digest(*pair) == self._loaded.digest:
+            return False
+        loaded = self._load(*pair)
+        if not loaded.valid_from <= now < loaded.expires_at:
+            raise ConfigError(
+                f"{self.path} is valid only from {utc(loaded.valid_from)} to {utc(loaded.expires_at)}.",
+                field=self._field,
+            )
+        self._loaded = loaded
+        return True
+
+    def _read(self) -> tuple[bytes, bytes]:
+        return (
+            read_public(self.path, what="certificate", field=self._field),
+            read_private(self._key_path, what="private key", field=self._key_field),
+        )
+
+    def _load(self, chain: bytes, key: bytes) -> _Loaded:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.set_alpn_protocols(["http/1.1"])
+        certificates = certificates_in(chain)
+        if not certificates:
+            raise ConfigError(f"{self.path} holds no whole PEM certificate.", field=self._field)
+        try:
+            context.load_cert_chain(self.path, self._key_path, password=self._refuse_passphrase)
+            valid_from, expires_at = _validity(context, certificates[0])
+        except OSError as error:
+            raise ConfigError(
+                f"{self.path} and {self._key_path} cannot be used: {_cause(error)}.{saved_as(chain) or saved_as(key)}",
+                field=self._field,
+            ) from None
+        return _Loaded(context, valid_from, expires_at, _digest(chain, key))
+
+    def _refuse_passphrase(self) -> NoReturn:
+        """OpenSSL would ask at the terminal, and wait."""
+        raise ConfigError(
+            f"private key {self._key_path} has a passphrase; 'openssl pkey -in OLD -out NEW' removes it.",
+            field=self._key_field,
+        )
+
+
+def utc(at: float) -> str:
+    """A time as certificates are shown with."""
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def _validity(context: ssl.SSLContext, certificate: str) -> tuple[float, float]:
+    """Learnt by a handshake in memory, which needs no X.509 library and proves that the context can serve."""
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusting.check_hostname = False
+    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
+    trusting.load_verify_locations(cadata=certificate)
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = trusting.wrap_bio(down, up), context.wrap_bio(up, down, server_side=True)
+    for side in (client, server) * 3:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    shown = client.getpeercert() or {}
+    return (
+        ssl.cert_time_to_seconds(str(shown["notBefore"])),
+        ssl.cert_time_to_seconds(str(shown["notAfter"])),
+    )
+
+
+def _cause(error: OSError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"clients would refuse the certificate ({error.verify_message})"
+    if not isinstance(error, ssl.SSLError):
+        return str(error.strerror)
+    reason = getattr(error, "reason", None) or ""
+    if "MISMATCH" in reason or reason == "NO_CERTIFICATE_ASSIGNED":
+        return "the key does not belong to the first certificate of the file"
+    return reason.replace("_", " ").lower() or "one of them is cut off, or is not PEM"
+
+
+def _digest(chain: bytes, key: bytes) -> bytes:
+    return hashlib.sha256(chain + key).digest()

@@ -1,0 +1,69 @@
+"""Where a secret may be sent: to this machine, or over TLS to a server whose authority is trusted."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import ssl
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from distroml.errors import ConfigError
+from distroml.security.credentials import read_public
+from distroml.text.decoding import recoded
+
+MAX_BUNDLE_BYTES: Final = 2**20
+"""Enough for all public authorities in one file."""
+_CERTIFICATE: Final = re.compile(
+    rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----"
+)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is literally a loopback name or address, without resolving it."""
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def is_confidential(url: str) -> bool:
+    """Whether nobody on the network can read or change a request to ``url``."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
+    if not parts.hostname:
+        return False
+    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(parts.hostname))
+
+
+def certificates_in(pem: bytes) -> list[str]:
+    """The certificates of a PEM file, without the comments and keys between them."""
+    return [found.decode() for found in _CERTIFICATE.findall(recoded(pem))]
+
+
+def read_authorities(path: Path, *, field: str) -> str:
+    """The certificates of a CA file, as PEM.
+
+    Raises:
+        ConfigError: it cannot be read, or has none.
+    """
+    raw = read_public(path, what="CA file", field=field, max_bytes=MAX_BUNDLE_BYTES)
+    pem = "\n".join(certificates_in(raw))
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, ValueError):
+        raise ConfigError(
+            f"CA file {path} holds no readable certificate; it must be PEM, like the ca.crt of 'distroml certs init'.",
+            field=field,
+        ) from None
+    return pem
+
+
+def trusting(authorities: str) -> ssl.SSLContext | bool:
+    """aiohttp's ``ssl`` argument: trust only these authorities or, if there are none, those of the system."""
+    return ssl.create_default_context(cadata=authorities) if authorities else True
