@@ -12,6 +12,11 @@ from hypothesis import settings
 settings.register_profile("shared", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("shared")
 
+# Neither tests nor the programs that they start may use the login of whoever runs them. Nothing can be saved here.
+os.environ["DISTROML_CREDENTIALS_FILE"] = f"{os.devnull}/credentials.json"
+for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP"):
+    os.environ.pop(f"DISTROML_{_name}", None)
+
 LONG = (
     "scripts",
     "integration/test_deaths.py",

@@ -12,7 +12,7 @@ NODE_HEADER = "X-DistroML-Node"
 MAX_SAID_CHARS = 80
 _TITLE = re.compile(rb"<title>\s*([^<]{1,200}?)\s*</title>", re.IGNORECASE)
 _HINTS = {
-    401: "it asks for a login, which nodes do not know",
+    401: "it asks for a login of its own, which is not that of the nodes",
     403: "it does not let this request pass",
     404: "it passes nothing on from this path",
     413: "it takes no body of this size (nginx: client_max_body_size)",
@@ -21,6 +21,15 @@ _HINTS = {
     504: "the node behind it took longer than it waits (nginx: proxy_read_timeout)",
 }
 """What the status of a proxy means for a node."""
+_UNKNOWN_AUTHORITY = "name the certificate of its authority (ca.crt) with 'distroml login --ca-file' or DISTROML_CA_FILE"
+_OTHER_HOST = "use a name that is in it, or make one with 'distroml certs node --host'"
+_CERTIFICATE_ADVICE = {
+    9: "check this machine's clock",
+    10: "its administrator has to renew it, unless this machine's clock is wrong",
+    62: _OTHER_HOST,
+    64: _OTHER_HOST,
+}
+"""By OpenSSL's X509_V_ERR number: not yet valid, expired, for another name, for another address."""
 
 
 def of_error(error: BaseException, url: str) -> str:
@@ -47,10 +56,8 @@ def of_error(error: BaseException, url: str) -> str:
 
 def _of_tls(error: ssl.SSLError, url: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"its certificate is not trusted: {error.verify_message}; SSL_CERT_FILE names the file with "
-            "the certificate of its authority"
-        )
+        advice = _CERTIFICATE_ADVICE.get(error.verify_code, _UNKNOWN_AUTHORITY)
+        return f"its certificate is not trusted: {error.verify_message.rstrip('.')}; {advice}"
     if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
         return f"it speaks no TLS but plain HTTP: write {_other_scheme(url)}"
     return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"

@@ -12,12 +12,14 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
-from distroml.errors import ConfigError, OutcomeUnknown, Unavailable
+from distroml.errors import ConfigError, DistroMLError, OutcomeUnknown, Unavailable
 
 DEFAULT_URL = "http://127.0.0.1:8101"
 MAX_URLS = 64
 MAX_ATTEMPTS = 512
 """Hard bound on one call, whatever its deadline is."""
+MAX_THROTTLED = 10
+"""How often one call waits after a 429. Some limits, such as that of stored jobs, do not pass with time."""
 BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 2.0
 _URL = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+)(:\d{1,5})?(/[^\s?#]*)?\Z")
@@ -92,6 +94,8 @@ class Failover:
         self._reached = False
         self._maybe_done = False
         self._retry_after_s = 0.0
+        self._refusal: DistroMLError | None = None
+        self._throttled = 0
 
     @property
     def index(self) -> int:
@@ -100,6 +104,8 @@ class Failover:
 
     def next(self, now: float) -> Attempt | None:
         """The next attempt, or None when it is time to give up."""
+        if self._refusal is not None:
+            return self._again(now)
         round_number, position = divmod(self._attempts, len(self._urls))
         if self._attempts >= MAX_ATTEMPTS or now >= self._deadline:
             return None
@@ -131,14 +137,20 @@ class Failover:
         self._maybe_done = self._maybe_done or maybe_done
         self._retry_after_s = max(self._retry_after_s, min(retry_after_s, BACKOFF_CAP_S))
 
+    def throttled(self, refusal: DistroMLError, retry_after_s: float) -> None:
+        """Note a 429: the same node is asked again after the whole wait, if there is time for that."""
+        self.failed(refusal.detail, reached=True)
+        self._refusal, self._retry_after_s = refusal, retry_after_s
+        self._throttled += 1
+
     def renew(self, deadline: float) -> None:
         """Record that the latest attempt works (a stream delivers): retries start at the next node,
         with a new deadline."""
         self._start, self._attempts, self._deadline = self.index, 1, deadline
         self._failures.clear()
-        self._retry_after_s = 0.0
+        self._retry_after_s, self._throttled = 0.0, 0
 
-    def error(self, what: str, key: str | None = None) -> Unavailable:
+    def error(self, what: str, key: str | None = None) -> DistroMLError:
         """The exception for a call that was given up; names every URL tried and why it failed.
 
         Args:
@@ -155,11 +167,19 @@ class Failover:
                 idempotency_key=key,
                 urls=list(self._urls),
             )
-        return Unavailable(
+        return self._refusal or Unavailable(
             f"{what}: no node answered. Tried {tried}. "
             "Check that distroml-node runs there, or name other nodes with --url or DISTROML_URL.",
             urls=list(self._urls),
         )
+
+    def _again(self, now: float) -> Attempt | None:
+        # Jitter, or all who were refused together come back together.
+        wait_s = self._backoff_s(self._throttled - 1) + BACKOFF_BASE_S * self._random()
+        if self._throttled > MAX_THROTTLED or now + wait_s >= self._deadline:
+            return None
+        self._refusal, self._retry_after_s = None, 0.0
+        return Attempt(self._urls[self.index], wait_s, self._deadline - now - wait_s)
 
     def _backoff_s(self, exponent: int) -> float:
         full = min(BACKOFF_CAP_S, BACKOFF_BASE_S * 2.0 ** min(exponent, 16))

@@ -15,10 +15,17 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from distroml.client import causes
-from distroml.client.failover import Attempt, Failover, parse_urls
+from distroml.client.authorization import Throttled, authorizing
+from distroml.client.failover import Attempt, Failover
+from distroml.client.responses import (
+    TRY_ELSEWHERE,
+    accepted,
+    document_of,
+    error_from_problem,
+    retry_after_s_of,
+)
+from distroml.client.responses import Json as Json
 from distroml.client.streams import (
     CONNECT_TIMEOUT_S,
     MAX_EVENT_BYTES,
@@ -27,13 +34,15 @@ from distroml.client.streams import (
     plain_events,
     websocket_events,
 )
-from distroml.errors import UNDECODABLE, ConfigError, DistroMLError, Unavailable, all_kinds
+from distroml.client.target import Target, find_target
+from distroml.errors import ConfigError, DistroMLError, Unavailable
+from distroml.security.trust import trusting
 
 if TYPE_CHECKING:
     import aiohttp
 
-Json = dict[str, Any]
-Params = Mapping[str, str | int | None]
+Params = Mapping[str, str | int | list[str] | None]
+_Query = dict[str, str | list[str]]
 
 DEFAULT_TIMEOUT_S = 30.0
 IDLE_TIMEOUT_S = 6.0
@@ -43,20 +52,16 @@ RESUME_PAUSE_S = 0.05
 flooded."""
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 END_EVENT = "end"
-PROBLEM_PREFIX = "/problems/"
 UPLOAD_TIMEOUT_S = 4 * 3600.0
 DOWNLOAD_IDLE_S = 600.0
 """A node verifies a whole export before it sends the first byte."""
-
-_TRY_ELSEWHERE = frozenset({502, 503, 504})
-_REDIRECTS = frozenset({301, 302, 303, 307, 308})
 
 
 class Transport:
     """Connections to the nodes of one cluster.
 
     Args:
-        urls: base URLs of the nodes.
+        target: the cluster, or the base URLs of its nodes.
         timeout_s: bound of each call, all retries included.
 
     Raises (all calls):
@@ -64,8 +69,9 @@ class Transport:
         DistroMLError: the subclass for the problem document that a node answered with.
     """
 
-    def __init__(self, urls: Sequence[str], timeout_s: float) -> None:
-        self.urls = parse_urls(",".join(urls))
+    def __init__(self, target: Target | Sequence[str], timeout_s: float) -> None:
+        self.target = target if isinstance(target, Target) else find_target(target)
+        self.urls = self.target.urls
         if timeout_s <= 0:
             raise ConfigError(f"timeout_s must be positive, not {timeout_s}.", field="timeout_s")
         self.timeout_s = timeout_s
@@ -115,6 +121,9 @@ class Transport:
                     headers=headers,
                     trace_request_ctx=sent,
                 )
+            except Throttled as throttled:
+                failover.throttled(throttled.refusal, throttled.retry_after_s)
+                continue
             except (library().ConnectionTimeoutError, library().ClientConnectorError) as error:
                 why = causes.of_error(error, attempt.url)
                 failover.failed(why, reached=bool(sent), maybe_done=bool(sent))
@@ -123,17 +132,17 @@ class Transport:
                 why = causes.of_error(error, attempt.url)
                 failover.failed(why, reached=True, maybe_done=True)
                 continue
-            if status in _TRY_ELSEWHERE:
+            if status in TRY_ELSEWHERE:
                 unknown = status != 503
                 failover.failed(busy, reached=True, maybe_done=unknown, retry_after_s=retry_after_s)
                 continue
             self._preferred = failover.index
-            return _accepted(status, answer)
+            return accepted(status, answer)
         raise failover.error(f"{method} {path}", key)
 
     async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
         """PUT bytes to the node that answered last. If that one is Unavailable, the next call
-        begins with another."""
+        begins with another. The chunks can be sent only once, so ``Throttled`` is left to the caller."""
         index = self._preferred
         attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
         headers = {"Content-Type": "application/octet-stream"}
@@ -143,8 +152,8 @@ class Transport:
                 status, _, answer, why = await self._ask(
                     attempt, "PUT", path, data=data, headers=headers
                 )
-            if status not in _TRY_ELSEWHERE:
-                return _accepted(status, answer)
+            if status not in TRY_ELSEWHERE:
+                return accepted(status, answer)
         except Unavailable as error:
             why = error.detail
         except (library().ClientError, OSError) as error:
@@ -180,6 +189,9 @@ class Transport:
                 except library().ClientError as error:
                     failover.failed(causes.of_error(error, attempt.url), reached=True)
                     continue
+                except Throttled as throttled:
+                    failover.throttled(throttled.refusal, throttled.retry_after_s)
+                    continue
                 except Unavailable as error:
                     failover.failed(error.detail, reached=True)
                     continue
@@ -190,7 +202,7 @@ class Transport:
         finally:
             part.unlink(missing_ok=True)
 
-    async def _fetch(self, attempt: Attempt, path: str, part: Path, query: dict[str, str]) -> int:
+    async def _fetch(self, attempt: Attempt, path: str, part: Path, query: _Query) -> int:
         """The file from one node, whole. Raises what its problem document says."""
         aiohttp = library()
         timeout = aiohttp.ClientTimeout(
@@ -201,8 +213,8 @@ class Transport:
         ) as response:
             if response.status != 200:
                 raw = await response.content.read(MAX_EVENT_BYTES)
-                answer = _document(raw, response, attempt.url)
-                if response.status in _TRY_ELSEWHERE and not answer:
+                answer = document_of(raw, response, attempt.url)
+                if response.status in TRY_ELSEWHERE and not answer:
                     raise Unavailable(causes.of_busy(response.status, response.headers, {}, raw))
                 raise error_from_problem(response.status, answer)
             with part.open("wb") as file:
@@ -229,12 +241,10 @@ class Transport:
                         f"{attempt.url}{path} answered with more than {MAX_RESPONSE_BYTES} bytes; "
                         "ask for fewer lines, points or jobs."
                     )
-            retry_after = response.headers.get("Retry-After", "")
-            retry_after_s = float(retry_after) if retry_after.isdecimal() else 0.0
-            answer, busy = _document(raw, response, attempt.url), ""
-            if response.status in _TRY_ELSEWHERE:
+            answer, busy = document_of(raw, response, attempt.url), ""
+            if response.status in TRY_ELSEWHERE:
                 busy = causes.of_busy(response.status, response.headers, answer, bytes(raw))
-            return response.status, retry_after_s, answer, busy
+            return response.status, retry_after_s_of(response.headers), answer, busy
 
     async def stream(
         self, job_path: str, cursor: str | None, types: Sequence[str]
@@ -254,11 +264,14 @@ class Transport:
                         yield event
                         if event.get("type") == END_EVENT:
                             return
+            except Throttled as throttled:
+                failover.throttled(throttled.refusal, throttled.retry_after_s)
+                continue
             except NoWebSocket:
                 self._without_websocket.add(attempt.url)
                 why = "a proxy does not pass WebSockets on"
             except aiohttp.ClientResponseError as error:
-                if error.status not in _TRY_ELSEWHERE:
+                if error.status not in TRY_ELSEWHERE:
                     raise await self._explain_refusal(job_path, error.status) from None
                 why = f"HTTP {error.status}"
             except (aiohttp.ClientError, OSError) as error:
@@ -304,6 +317,8 @@ class Transport:
                 cookie_jar=aiohttp.DummyCookieJar(),
                 headers={"Accept": "application/json"},
                 trace_configs=[note_sent()],
+                connector=aiohttp.TCPConnector(ssl=trusting(self.target.authorities)),
+                middlewares=(authorizing(self.target),),
             )
         return self._session
 
@@ -335,60 +350,10 @@ async def _watched(
     stall.reschedule(None)
 
 
-def _accepted(status: int, answer: Json) -> Json:
-    """The answer, unless it is a problem document."""
-    if status >= 400:
-        raise error_from_problem(status, answer)
-    if str(answer.get("type", "")).startswith(PROBLEM_PREFIX):
-        # The node had to send its status before it knew how this ends.
-        raise error_from_problem(int(answer.get("status", 500)), answer)
-    return answer
-
-
-def _query(params: Params | None) -> dict[str, str]:
-    return {name: str(value) for name, value in (params or {}).items() if value is not None}
-
-
-def error_from_problem(status: int, document: Json) -> DistroMLError:
-    """The exception for a problem document: by the last part of its ``type``, else by the status."""
-    slug = str(document.get("type", "")).rstrip("/").replace(":", "/").rpartition("/")[2]
-    kind = _BY_SLUG.get(slug) or _BY_STATUS.get(status, DistroMLError)
-    detail = document.get("detail") or document.get("title") or f"HTTP {status}"
-    field = document.get("field")
-    extra = {name: value for name, value in document.items() if name not in _PROBLEM_MEMBERS}
-    return kind(str(detail), field=None if field is None else str(field), **extra)
-
-
-_PROBLEM_MEMBERS = frozenset({"type", "title", "status", "detail", "field", "instance", "self"})
-_BY_SLUG = {kind.slug: kind for kind in all_kinds()}
-_BY_STATUS: dict[int, type[DistroMLError]] = {
-    kind.status: kind for kind in reversed(list(all_kinds())) if kind is not ConfigError
-}
-
-
-def _document(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: str) -> Json:
-    """The JSON object that a node answered with; empty for an empty body.
-
-    Raises:
-        aiohttp.ClientPayloadError: a node began to answer, and the rest is missing.
-        DistroMLError: no node answered.
-    """
-    if response.status in _REDIRECTS:
-        raise DistroMLError(causes.of_redirect(url, response.headers.get("Location", "")))
-    if not raw:
-        return {}
-    try:
-        answer = msgspec.json.decode(raw)
-    except UNDECODABLE:
-        answer = None
-    if isinstance(answer, dict):
-        return answer
-    if response.status in _TRY_ELSEWHERE:
-        return {}
-    if causes.NODE_HEADER in response.headers:
-        # Through a proxy that speaks HTTP/1.0 with the node, nothing else tells a broken answer from a whole one.
-        raise library().ClientPayloadError("the answer broke off")
-    raise DistroMLError(causes.of_answer(url, response.status, response.headers, bytes(raw)))
+def _query(params: Params | None) -> _Query:
+    """A list becomes a repeated parameter."""
+    given = {name: value for name, value in (params or {}).items() if value is not None}
+    return {name: one if isinstance(one, list) else str(one) for name, one in given.items()}
 
 
 def _now() -> float:

@@ -10,11 +10,12 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from distroml.config import own_entry
-from distroml.config.own_entry import is_loopback, is_wildcard, to_listen_at
+from distroml.config.own_entry import is_wildcard, to_listen_at
 from distroml.config.settings import NodeSettings
 from distroml.consensus.peers import Address
 from distroml.consensus.raft_types import MAX_VOTERS
 from distroml.errors import ConfigError
+from distroml.security.trust import is_loopback
 
 _NAME = re.compile(r"[A-Za-z0-9\[](?:[A-Za-z0-9._:\[\]-]{0,61}[A-Za-z0-9\]])?\Z")
 _HOST = re.compile(r"(?!-)[^\s/\[\]@?#,;:=%\"'.]+(\.[^\s/\[\]@?#,;:=%\"'.]+)*\.?\Z")

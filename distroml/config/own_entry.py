@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterable, Mapping
 
 from distroml.consensus.peers import Address
+from distroml.security.trust import is_loopback
 
 
 def find(listen: Address, voters: Mapping[str, Address]) -> str | None:
@@ -50,16 +51,6 @@ def _is_here(host: str) -> bool:
     """Whether a name stands for this machine and no other."""
     found = addresses_of(host)
     return bool(found) and all(is_loopback(address) for address in found)
-
-
-def is_loopback(host: str) -> bool:
-    """Whether a host is literally a loopback name or address, without resolving it."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def addresses_of(host: str) -> frozenset[str]:

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 from distroml.cli.progress import JobProgress
 from distroml.cli.watch import follow
-from distroml.client import AsyncClient, Json
+from distroml.client import Json
 from distroml.demo.leftovers import Mark, kill
 from distroml.demo.patience import Patience
 from distroml.errors import DistroMLError, Unavailable
@@ -78,7 +78,7 @@ class Story:
         self._say = say
         self._watch = watch
         self._patience = patience
-        self._client = AsyncClient(cluster.urls, timeout_s=CALL_TIMEOUT_S)
+        self._client = cluster.client(timeout_s=CALL_TIMEOUT_S)
         self._killed: set[str] = set()
         self.awaited = "all nodes to be ready"
 

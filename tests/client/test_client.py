@@ -13,7 +13,7 @@ from aiohttp import web
 from distroml import errors
 from distroml.client import AsyncClient, Client
 from distroml.client.failover import DEFAULT_URL
-from distroml.client.transport import error_from_problem
+from distroml.client.responses import error_from_problem
 from distroml.errors import DistroMLError, all_kinds
 from distroml.spec import JobSpec
 from tests.fake_nodes import Answer, FakeNode, dies, dying_node, fake_nodes, problem, says

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from distroml import trees
+from distroml.client.authorization import Throttled
 from distroml.client.code.package import CHUNK_BYTES, Package
 from distroml.client.transport import Json, Transport
 from distroml.errors import CodeMissing, MethodNotAllowed, NotBuilt, NotFound, Unavailable
 
 ATTEMPTS_PER_NODE: Final = 3
+SHORTEST_WAIT_S: Final = 1.0
 SLOWEST_BYTES_PER_S: Final = 1024**2
 """Nodes may copy the code among themselves before they answer; they get time for that at this pace."""
 
@@ -23,8 +26,7 @@ async def upload(transport: Transport, package: Package) -> str:
         answer = await _announce(transport, package)
         try:
             if answer["missing"]:
-                path = f"/api/code/{answer['name']}"
-                answer = await transport.upload(path, _blobs(package, answer["missing"]))
+                answer = await _send(transport, package, answer)
         except (CodeMissing, Unavailable) as error:
             trouble = error.detail
             continue
@@ -48,6 +50,19 @@ async def _announce(transport: Transport, package: Package) -> Json:
             "that is on the nodes' path, without code.",
             field="code",
         ) from None
+
+
+async def _send(transport: Transport, package: Package, wanted: Json) -> Json:
+    path, left_s = f"/api/code/{wanted['name']}", transport.timeout_s
+    while True:
+        try:
+            return await transport.upload(path, _blobs(package, wanted["missing"]))
+        except Throttled as throttled:
+            wait_s = max(throttled.retry_after_s, SHORTEST_WAIT_S)
+            left_s -= wait_s
+            if left_s <= 0:
+                raise throttled.refusal from None
+            await asyncio.sleep(wait_s)
 
 
 def _blobs(package: Package, names: Sequence[str]) -> Iterator[bytes]:

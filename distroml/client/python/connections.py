@@ -7,21 +7,21 @@ import os
 import threading
 from collections.abc import Sequence
 
-from distroml.client.asynchronous import AsyncClient
 from distroml.client.blocking import Client
+from distroml.client.target import Target, find_target
 
-_clients: dict[tuple[int, tuple[str, ...]], Client] = {}
+_clients: dict[tuple[int, Target], Client] = {}
 """By process too: the thread of a client does not survive a fork."""
 _lock = threading.Lock()
 
 
 def client_for(url: str | Sequence[str] | None) -> Client:
-    """The client of these nodes; None means those that ``DISTROML_URL`` names now."""
-    urls = AsyncClient(url).urls
-    key = (os.getpid(), urls)
+    """The client of these nodes, with the credentials that the variables or the saved login name now."""
+    target = find_target(url)
+    key = (os.getpid(), target)
     with _lock:
         if key not in _clients:
-            _clients[key] = Client(urls)
+            _clients[key] = Client(target.urls)
         return _clients[key]
 
 
