@@ -42,6 +42,8 @@ COMMANDS: Final[dict[str, int]] = {
     "LimitRun": 2,
     "StopRecovering": 2,
     "CommitFolder": 4,
+    "LabelJob": 5,
+    "PurgeJobs": 5,
 }
 """Commands that are newer than the first level."""
 
@@ -78,6 +80,8 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.tags": 5,
     "JobSpec.notes": 5,
     "JobSpec.group": 5,
+    "JobSpec.params": 5,
+    "Outcome.job_ids": 5,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

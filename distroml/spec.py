@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from distroml import launchers
 from distroml.errors import UNDECODABLE, InvalidSpec
-from distroml.labels import Group, Notes, Tags
+from distroml.labels import Group, Notes, Params, Tags, with_plain_tags
 from distroml.projects import DEFAULT_PROJECT
 from distroml.spec_checks import DATASET_OPTIONS as DATASET_OPTIONS
 from distroml.spec_checks import MODEL_OPTIONS as MODEL_OPTIONS
@@ -443,6 +443,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     tags: Tags = {}
     notes: Notes = ""
     group: Group = ""
+    params: Params = {}
 
     @property
     def saves(self) -> bool:
@@ -472,7 +473,8 @@ def _decoded(body: bytes) -> JobSpec:
     except (msgspec.ValidationError, InvalidSpec) as error:
         document = plain_document(body)
         has_program = isinstance(document, dict) and document.get("entrypoint") is not None
-        if make_whole(document, value_types(JobSpec, has_program=has_program)):
+        has_tags = isinstance(document, dict) and "tags" in document
+        if make_whole(document, value_types(JobSpec, has_program=has_program)) or has_tags:
             return convert_spec(document)
         if isinstance(error, InvalidSpec):
             raise
@@ -485,7 +487,7 @@ def _decoded(body: bytes) -> JobSpec:
 def convert_spec(document: Any) -> JobSpec:
     """Validate a job specification already decoded from YAML or TOML; errors as ``parse_spec``."""
     try:
-        spec = msgspec.convert(document, type=JobSpec)
+        spec = msgspec.convert(with_plain_tags(document), type=JobSpec)
     except msgspec.ValidationError as error:
         raise wrong_field(error, document, JobSpec) from None
     check(spec)

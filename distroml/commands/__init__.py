@@ -37,6 +37,7 @@ from distroml.commands.generations import (
     PlaceSpares,
     VacateGeneration,
 )
+from distroml.commands.housekeeping import HousekeepingCommand
 from distroml.commands.jobs import (
     CancelJob,
     JobCommand,
@@ -89,7 +90,9 @@ MAX_ENTRY_BYTES = 32 * 1024
 """Limit of one encoded entry; keeps a Raft batch small (P5 in ``consensus.hardening``)."""
 
 
-AnyCommand = ClusterCommand | JobCommand | GenerationCommand | CheckpointCommand
+AnyCommand = (
+    ClusterCommand | JobCommand | GenerationCommand | CheckpointCommand | HousekeepingCommand
+)
 
 
 class Entry(Struct, frozen=True, gc=False, array_like=True):
@@ -118,6 +121,8 @@ class Outcome(Struct, frozen=True, gc=False):
     job_id: str | None = None
     replayed: bool = False
     """True where an earlier request with the same Idempotency-Key had this effect."""
+    job_ids: tuple[str, ...] = ()
+    """The jobs that a command about many of them has changed."""
 
 
 _encoder = msgspec.msgpack.Encoder()

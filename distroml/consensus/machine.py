@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from distroml import commands as c
 from distroml import levels
 from distroml.commands import Entry, Outcome
-from distroml.consensus.handlers import checkpoints, cluster, folders, generations, jobs, nodes
+from distroml.consensus.handlers import (
+    checkpoints,
+    cluster,
+    folders,
+    generations,
+    housekeeping,
+    jobs,
+    nodes,
+)
 from distroml.consensus.handlers.change import Context, Handlers, Refused
 from distroml.consensus.state import (
     MAX_KEYS,
@@ -73,7 +81,7 @@ def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
         change = _HANDLERS[type(command)](state, context, command)
     except Refused as refusal:
         return Applied(_count(state, refusal.slug), Outcome(index, refusal.slug, refusal.detail))
-    outcome = Outcome(index, job_id=change.job_id)
+    outcome = Outcome(index, job_id=change.job_id, job_ids=change.job_ids)
     return Applied(_keep_key(change.state, command, outcome), outcome, change.events)
 
 
@@ -130,4 +138,5 @@ _HANDLERS: Final[Handlers] = {
     **generations.HANDLERS,
     **checkpoints.HANDLERS,
     **folders.HANDLERS,
+    **housekeeping.HANDLERS,
 }

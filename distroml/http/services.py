@@ -123,6 +123,10 @@ class HistoryBatch(Struct, frozen=True, kw_only=True):
 class History(Protocol):
     """Metrics and logs of jobs, as every voter keeps them."""
 
+    async def caught_up(self, job_id: str) -> None:
+        """Return once this node has what others recorded of a job while it was away; bounded."""
+        ...
+
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
         """All metrics of a job; reads all of its history."""
         ...

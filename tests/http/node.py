@@ -82,6 +82,9 @@ class MemoryHistory:
     def _points(self, job_id: str) -> list[MetricPoint]:
         return [r for r in self.records.get(job_id, []) if isinstance(r, MetricPoint)]
 
+    async def caught_up(self, job_id: str) -> None:
+        """It was never away."""
+
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
         values = dict(sorted(self.newest_known(job_id).values.items()))
         return LatestMetrics(values=values, complete=True)
