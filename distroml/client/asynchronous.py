@@ -22,12 +22,11 @@ from distroml import levels
 from distroml.client.calls.base import Calls, job_path, new_key
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
-from distroml.client.failover import DEFAULT_URL
+from distroml.client.target import find_target
 from distroml.client.transport import DEFAULT_TIMEOUT_S, Json, Transport
 from distroml.errors import Conflict, Unavailable
 from distroml.model import TERMINAL
 from distroml.spec import JobSpec
-from distroml.text.values import unwrapped
 
 __all__ = ["AsyncClient", "Json"]
 
@@ -45,8 +44,11 @@ class AsyncClient(Calls):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:
-        urls: base URLs, or one comma-separated string; default: ``DISTROML_URL``, then http://127.0.0.1:8101.
+        urls: base URLs, or one comma-separated string; default: ``DISTROML_URL``, the latest login, then http://127.0.0.1:8101.
         timeout_s: bound of each call, all retries included.
+        token: default: ``DISTROML_TOKEN``, ``DISTROML_TOKEN_FILE``, then what ``distroml login`` saved; "" sends none.
+        ca_file: the authority of the nodes' certificates; default: ``DISTROML_CA_FILE``, the saved one, the system's.
+        allow_http: send the token without TLS to other machines too.
 
     Raises (all methods):
         Unavailable: no node answered in time; names all URLs tried. OutcomeUnknown where a write may have happened.
@@ -54,12 +56,16 @@ class AsyncClient(Calls):
     """
 
     def __init__(
-        self, urls: str | Sequence[str] | None = None, *, timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        urls: str | Sequence[str] | None = None,
+        *,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        token: str | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        allow_http: bool = False,
     ) -> None:
-        if urls is None:
-            urls = unwrapped(os.environ.get("DISTROML_URL", "")) or DEFAULT_URL
-        named = [urls] if isinstance(urls, str) else urls
-        self._transport = Transport(named, timeout_s)
+        target = find_target(urls, token=token, ca_file=ca_file, allow_http=allow_http)
+        self._transport = Transport(target, timeout_s)
 
     async def __aenter__(self) -> AsyncClient:
         return self

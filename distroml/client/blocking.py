@@ -29,9 +29,17 @@ class Client:
     """
 
     def __init__(
-        self, urls: str | Sequence[str] | None = None, *, timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        urls: str | Sequence[str] | None = None,
+        *,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        token: str | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        allow_http: bool = False,
     ) -> None:
-        self._client = AsyncClient(urls, timeout_s=timeout_s)
+        self._client = AsyncClient(
+            urls, timeout_s=timeout_s, token=token, ca_file=ca_file, allow_http=allow_http
+        )
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="distroml-client", daemon=True

@@ -14,9 +14,19 @@ import msgspec
 from msgspec import Meta, Struct
 
 ENV_PREFIX = "DISTROML_"
-OTHER_VARIABLES = frozenset({"DISTROML_CONFIG", "DISTROML_URL"})
+OTHER_VARIABLES = frozenset(
+    {
+        "DISTROML_CONFIG",
+        "DISTROML_URL",
+        "DISTROML_TOKEN",
+        "DISTROML_TOKEN_FILE",
+        "DISTROML_CA_FILE",
+        "DISTROML_ALLOW_HTTP",
+        "DISTROML_CREDENTIALS_FILE",
+    }
+)
 """Variables with our prefix that are not settings: the settings file, and what the command line
-talks to."""
+talks to, and as whom."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -200,6 +210,55 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     tls_key: Annotated[str, Meta(description="private key of --tls-cert, PEM, mode 0600")] = ""
     tls_ca: Annotated[
         str, Meta(description="certificates of the authority that peers' certificates are of, PEM")
+    ] = ""
+    https: Annotated[
+        bool, Meta(description="serve the API with TLS, using --tls-cert and --tls-key")
+    ] = False
+    https_cert: Annotated[
+        str,
+        Meta(
+            description="serve the API with TLS, using this certificate and its chain, PEM; reloaded when it changes"
+        ),
+    ] = ""
+    https_key: Annotated[str, Meta(description="private key of --https-cert, PEM, mode 0600")] = ""
+    oidc_issuer: Annotated[
+        str,
+        Meta(
+            description="URL of an OpenID Connect provider whose tokens count; implies --auth; needs distroml[oidc]"
+        ),
+    ] = ""
+    oidc_client_id: Annotated[
+        str,
+        Meta(
+            description="the public client at that provider as which 'distroml login --oidc' signs in"
+        ),
+    ] = ""
+    oidc_audience: Annotated[
+        str, Meta(description="the 'aud' that its tokens must have (default: --oidc-client-id)")
+    ] = ""
+    oidc_scopes: Annotated[
+        str,
+        Meta(
+            description="the scopes that clients ask for (default: openid profile email offline_access)"
+        ),
+    ] = ""
+    oidc_roles: Annotated[
+        str,
+        Meta(
+            description="the roles of groups: GROUP=PROJECT:ROLE,...; the project * stands for all"
+        ),
+    ] = ""
+    oidc_roles_claim: Annotated[
+        str,
+        Meta(
+            description="the claim with the groups, such as realm_access.roles (default: groups; without --oidc-roles, distroml_roles)"
+        ),
+    ] = ""
+    oidc_ca: Annotated[
+        str,
+        Meta(
+            description="certificates of the provider's authority, PEM (default: those of the system)"
+        ),
     ] = ""
     insecure: Annotated[
         bool,
