@@ -37,6 +37,8 @@ class Change(Struct, frozen=True):
     state: ClusterState
     events: tuple[Event, ...] = ()
     job_id: str | None = None
+    job_ids: tuple[str, ...] = ()
+    """The jobs that a command about many of them has changed."""
 
 
 Handlers = dict[type, Callable[[ClusterState, Context, Any], Change]]
