@@ -84,6 +84,7 @@ class Token(Struct, frozen=True, gc=False, kw_only=True):
     sha256: str
     name: str
     roles: dict[str, Role]
+    create_index: int
     created_at: float
     created_by: str
     expires_at: float | None = None

@@ -61,6 +61,7 @@ def _install(state: ClusterState, context: Context, command: c.InstallAdminToken
         sha256=command.sha256,
         name="admin",
         roles={ALL_PROJECTS: Role.ADMIN},
+        create_index=context.index,
         created_at=context.at,
         created_by=f"node {command.node}",
     )
@@ -82,6 +83,7 @@ def _create(state: ClusterState, context: Context, command: c.CreateToken) -> Ch
         sha256=command.sha256,
         name=command.name,
         roles=command.roles,
+        create_index=context.index,
         created_at=context.at,
         created_by=command.by.name if command.by else "",
         expires_at=command.expires_at,

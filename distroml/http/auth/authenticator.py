@@ -104,14 +104,15 @@ class Authenticator:
         if not self.required:
             return ANYBODY
         header = request.headers.get(hdrs.AUTHORIZATION)
-        if header is None and self.cookie not in request.cookies:
+        if header is None and COOKIE not in request.headers.get(hdrs.COOKIE, ""):
             return NOBODY
         if not (self._lease.holds() or stale_ok or await self._lease.renew()):
             raise self._cut_off()
         if not (self._node.caught_up() and self._node.state().accounts.required):
             raise self._not_ready()
         if header is None:
-            return await self._of_cookie(request.cookies.get(self.cookie, ""))
+            cookie = request.cookies.get(self.cookie)
+            return await self._of_cookie(cookie) if cookie else NOBODY
         scheme, _, bearer = header.partition(" ")
         bearer = bearer.strip() if scheme.lower() == "bearer" else ""
         token = self._find(bearer)

@@ -1,0 +1,101 @@
+"""Tokens and the audit trail."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Literal
+from urllib.parse import quote
+
+import msgspec
+
+from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.transport import Json
+from distroml.errors import InvalidRequest
+from distroml.tokens import ID_DIGITS, hash_of, new_token
+
+
+class AccountCalls(Calls):
+    """The methods of ``AsyncClient`` for accounts."""
+
+    async def whoami(self) -> Json:
+        """The name and roles that this client's token has."""
+        return await self._transport.call("GET", "/api/whoami")
+
+    async def create_token(
+        self, name: str, roles: Mapping[str, str], *, expires_in_s: int | None = None
+    ) -> Json:
+        """Create a token; the result's ``token`` is the only copy.
+
+        The secret is made here and only its hash is sent, so a retry after a lost answer ends with
+        the same token.
+
+        Args:
+            roles: "read", "submit" or "admin" by project; "*" is all projects.
+        """
+        token = new_token()
+        body = {
+            "name": name,
+            "roles": dict(roles),
+            "expires_in_s": expires_in_s,
+            "secret_sha256": hash_of(token),
+        }
+        created = await self._transport.call(
+            "POST", "/api/tokens", body=msgspec.json.encode(body), key=new_key()
+        )
+        return {**created, "token": token}
+
+    async def tokens(self, *, project: str | None = None, ended: bool = False) -> Json:
+        """The tokens that you manage; with ``ended`` also revoked and expired ones."""
+        params = {"project": project, "all": "true" if ended else None}
+        return await self._transport.call("GET", "/api/tokens", params=params)
+
+    async def revoke_token(self, token_id: str, *, force: bool = False) -> Json:
+        """End a token at all nodes.
+
+        Raises:
+            Conflict: it is the cluster's last admin token, and ``force`` is not set.
+        """
+        if len(token_id) != ID_DIGITS:  # above all a whole token, which must not get into a URL
+            raise InvalidRequest(
+                f"Give the token's id: the {ID_DIGITS} characters between its underscores."
+            )
+        path = f"/api/tokens/{quote(token_id, safe='')}"
+        return await self._transport.call(
+            "DELETE", path, params={"force": "true" if force else None}
+        )
+
+    async def audit(
+        self,
+        *,
+        project: str | None = None,
+        who: str | None = None,
+        action: str | None = None,
+        target: str | None = None,
+        outcome: Literal["ok", "refused"] | None = None,
+        since: datetime | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Json:
+        """A page of the audit trail, newest first: ``{"records": [...], "next_cursor": ...}``."""
+        params = {
+            "project": project,
+            "who": who,
+            "action": action,
+            "target": target,
+            "outcome": outcome,
+            "since": since.astimezone().isoformat() if since else None,
+            "limit": limit,
+            "cursor": cursor,
+        }
+        return await self._transport.call("GET", "/api/audit", params=params)
+
+
+class BlockingAccountCalls:
+    """The same for ``Client``."""
+
+    whoami = blocking(AccountCalls.whoami)
+    create_token = blocking(AccountCalls.create_token)
+    tokens = blocking(AccountCalls.tokens)
+    revoke_token = blocking(AccountCalls.revoke_token)
+    audit = blocking(AccountCalls.audit)

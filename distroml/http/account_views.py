@@ -1,0 +1,131 @@
+"""Callers and tokens as the API shows them, and what it takes to create a token. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from distroml.accounts import Caller, Role, Token, TokenStatus
+from distroml.http.views import Timestamp, timestamp
+from distroml.spec import Name
+
+MAX_ROLES = 64
+MAX_LIFETIME_S = 100 * 365 * 86_400
+
+_ROLES_MEANING = "the role by project; '*' is all projects, also later ones"
+Roles = Annotated[dict[str, Role], Meta(description=_ROLES_MEANING)]
+ProjectOrAll = Annotated[str, Meta(min_length=1, max_length=63)]
+
+
+class CallerView(Struct, frozen=True, kw_only=True):
+    """Who sent the request."""
+
+    accounts: Annotated[bool, Meta(description="false: the cluster asks for no credentials")]
+    name: str
+    roles: Roles
+    token_id: Annotated[str | None, Meta(description="null: not one of the cluster's own tokens")]
+    expires_at: Timestamp | None
+
+
+class SessionView(Struct, frozen=True, kw_only=True):
+    """Whether a browser is signed in."""
+
+    accounts: Annotated[bool, Meta(description="false: the cluster asks for no credentials")]
+    caller: Annotated[CallerView | None, Meta(description="null: sign in first")]
+
+
+class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A token to create."""
+
+    name: Name
+    roles: Annotated[
+        dict[ProjectOrAll, Role],
+        Meta(min_length=1, max_length=MAX_ROLES, description=_ROLES_MEANING),
+    ]
+    expires_in_s: (
+        Annotated[
+            int, Meta(ge=1, le=MAX_LIFETIME_S, description="default: as late as you may grant")
+        ]
+        | None
+    ) = None
+    secret_sha256: (
+        Annotated[
+            str,
+            Meta(
+                pattern=r"^[0-9a-f]{64}\Z",
+                description="SHA-256 of a secret of 48 random hexadecimal digits that you keep, so that a lost "
+                "answer loses nothing; the token is dml_<token_id>_<secret>. Default: the node makes the secret",
+            ),
+        ]
+        | None
+    ) = None
+
+
+class TokenView(Struct, frozen=True, kw_only=True):
+    """A token without its secret."""
+
+    token_id: str
+    name: str
+    roles: Roles
+    status: TokenStatus
+    created_at: Timestamp
+    created_by: str
+    expires_at: Timestamp | None
+    last_used_at: Annotated[Timestamp | None, Meta(description="up to ten minutes behind")]
+    revoked_at: Timestamp | None
+
+
+class CreatedToken(TokenView, frozen=True, kw_only=True):
+    """A new token."""
+
+    token: Annotated[
+        str | None, Meta(description="shown only this once; null if the request had secret_sha256")
+    ]
+
+
+class RevokedToken(TokenView, frozen=True, kw_only=True):
+    """A token that no longer works."""
+
+    unconfirmed_nodes: Annotated[
+        list[str],
+        Meta(
+            description="nodes that have not confirmed it; they may allow reads for ten more seconds"
+        ),
+    ]
+
+
+class TokenList(Struct, frozen=True, kw_only=True):
+    """Tokens, newest first."""
+
+    tokens: list[TokenView]
+
+
+def caller_view(caller: Caller) -> CallerView:
+    """A caller who was let in."""
+    return CallerView(
+        accounts=bool(caller.subject),
+        name=caller.name,
+        roles=caller.roles,
+        token_id=caller.token_id or None,
+        expires_at=_time(caller.expires_at),
+    )
+
+
+def token_fields(token: Token, now: float) -> dict[str, Any]:
+    """The fields of ``TokenView``."""
+    return {
+        "token_id": token.token_id,
+        "name": token.name,
+        "roles": token.roles,
+        "status": token.status(now),
+        "created_at": timestamp(token.created_at),
+        "created_by": token.created_by,
+        "expires_at": _time(token.expires_at),
+        "last_used_at": _time(token.last_used_at),
+        "revoked_at": _time(token.revoked_at),
+    }
+
+
+def _time(at: float | None) -> str | None:
+    return None if at is None else timestamp(at)

@@ -1,0 +1,105 @@
+"""The audit trail. An admin of a project reads its records, and an admin of all projects reads all."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from operator import attrgetter
+from typing import Annotated, Literal
+
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from distroml.accounts import ALL_PROJECTS, Role
+from distroml.consensus.audit import OK, AuditRecord
+from distroml.http.limits import Read
+from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.views import Timestamp, timestamp
+
+_Text = Annotated[str, Meta(min_length=1, max_length=200)]
+
+
+class AuditQuery(Read, frozen=True, kw_only=True):
+    """Parameters of the audit trail; a record has to match all that are given."""
+
+    project: _Text | None = None
+    who: Annotated[_Text, Meta(description="a caller's name, or the id of a token")] | None = None
+    action: Annotated[_Text, Meta(description="such as submit-job or revoke-token")] | None = None
+    target: Annotated[_Text, Meta(description="the id of a job or token, or a name")] | None = None
+    outcome: Literal["ok", "refused"] | None = None
+    since: Annotated[datetime, Meta(tz=True, description="RFC 3339")] | None = None
+    limit: Annotated[int, Meta(ge=1, le=1000, description="records per page")] = 100
+    cursor: (
+        Annotated[str, Meta(pattern=r"^[0-9]{1,18}\Z", description="next_cursor of the last page")]
+        | None
+    ) = None
+
+    def matches(self, record: AuditRecord) -> bool:
+        """Whether a record passes the filters and comes after the cursor."""
+        return (
+            (self.cursor is None or record.number < int(self.cursor))
+            and self.project in (None, record.project)
+            and self.who in (None, record.who, record.token_id)
+            and self.action in (None, record.action)
+            and (self.target is None or self.target in record.target.split())
+            and (self.outcome is None or (self.outcome == OK) == (record.outcome == OK))
+            and (self.since is None or record.at >= self.since.timestamp())
+        )
+
+
+class AuditRow(Struct, frozen=True, kw_only=True):
+    """One change that somebody asked for. What does not apply is empty."""
+
+    index: Annotated[int, Meta(description="of its entry in the replicated log")]
+    at: Timestamp
+    who: str
+    token_id: str
+    address: str
+    action: str
+    project: str
+    target: str
+    outcome: Annotated[str, Meta(description="ok, or the type of problem, such as conflict")]
+
+
+class AuditPage(Struct, frozen=True, kw_only=True):
+    """Records, newest first."""
+
+    records: list[AuditRow]
+    next_cursor: str | None
+
+
+async def list_records(call: Call, query: AuditQuery) -> web.StreamResponse:
+    """Who asked for which change, and what came of it."""
+    state = call.services.state()
+    found = [
+        record
+        for scope, buckets in state.audit.scopes.items()
+        if call.caller.may(Role.ADMIN, scope if state.project(scope) else ALL_PROJECTS)
+        for records in buckets.values()
+        for record in filter(query.matches, records)
+    ]
+    found.sort(key=attrgetter("number"), reverse=True)
+    page = found[: query.limit]
+    cursor = str(page[-1].number) if len(found) > len(page) else None
+    return json_response(AuditPage(records=[_row(one) for one in page], next_cursor=cursor))
+
+
+def _row(record: AuditRecord) -> AuditRow:
+    fields = asdict(record) | {"at": timestamp(record.at)}
+    del fields["number"]
+    return AuditRow(**fields)
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/audit",
+        name="listAuditRecords",
+        summary="Who did what, newest first",
+        tag="accounts",
+        access=Access.ADMIN,
+        handler=list_records,
+        query=AuditQuery,
+        answers=(Answer(200, "A page of records", AuditPage),),
+    ),
+)
