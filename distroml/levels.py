@@ -77,6 +77,8 @@ FIELDS: Final[dict[str, int]] = {
     "Job.submitted_by": 5,
     "Job.relabelled": 5,
     "JobSpec.project": 5,
+    "Resources.memory_bytes": 5,
+    "Resources.cpus": 5,
     "JobSpec.tags": 5,
     "JobSpec.notes": 5,
     "JobSpec.group": 5,

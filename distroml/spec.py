@@ -109,6 +109,25 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             "more are taken where these lack room",
         ),
     ] = 1
+    memory_bytes: (
+        Annotated[
+            int,
+            Meta(
+                ge=16 * 1024**2,
+                le=2**50,
+                description="most memory of one worker with all that it starts; the project's limit applies if it is lower, "
+                "or if this is null",
+            ),
+        ]
+        | None
+    ) = None
+    cpus: (
+        Annotated[
+            float,
+            Meta(ge=0.01, le=4096, description="the same for processor time, in processors"),
+        ]
+        | None
+    ) = None
 
     @property
     def fewest(self) -> int:

@@ -120,6 +120,20 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "--data-dir); a variable DISTROML_SECRET_NAME is a secret too"
         ),
     ] = ""
+    project_users: Annotated[
+        str,
+        Meta(
+            description="keep jobs apart: the Unix user of each project whose workers may run here, as "
+            "PROJECT=USER[:GROUP],... with names or numbers; needs root (default: all run as the node's user)"
+        ),
+    ] = ""
+    worker_variables: Annotated[
+        str,
+        Meta(
+            description="with --project-users: more of the node's variables that all workers get, such as "
+            "HTTPS_PROXY,PIP_*"
+        ),
+    ] = ""
     slots: Annotated[
         int, Meta(ge=0, le=1024, description="workers that may run here; 0: vote and serve only")
     ] = -1
