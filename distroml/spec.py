@@ -356,7 +356,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="seconds from the first start, failures included, after which the run saves its state and ends",
+                description="seconds from the first start, failures included and pauses not, after which the run saves its state and ends",
             ),
         ]
         | None
@@ -379,7 +379,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Meta(
             ge=-1000,
             le=1000,
-            description="jobs with a higher priority start first; then the order of submission counts",
+            description="within a project, jobs with a higher priority start first; then the order of submission counts",
         ),
     ] = 0
     entrypoint: Annotated[
@@ -459,6 +459,12 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="the project that the job belongs to; default: the only one that you may submit to, else 'default'"
         ),
     ] = DEFAULT_PROJECT
+    preemptible: Annotated[
+        bool,
+        Meta(
+            description="false: it never has to make room for another job, if its project lets jobs opt out"
+        ),
+    ] = True
     tags: Tags = {}
     notes: Notes = ""
     group: Group = ""

@@ -70,6 +70,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     accounts: Accounts = Accounts()
     projects: dict[str, Project] = {}
     """The default project is here only once it was changed; ``project`` finds it always."""
+    start_debts: dict[str, float] = {}
+    """By project: slots per weight that it was given lately. Among equal shares the lowest debt starts first."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""
