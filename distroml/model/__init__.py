@@ -1,0 +1,54 @@
+"""The nouns of DistroML: jobs, generations, nodes, checkpoints, incidents, and their states.
+
+These frozen records are what the log replicates and the API shows. They hold facts and decisions, no
+behaviour beyond small derived properties; ``consensus.machine`` is the only place that makes new
+versions of them. They cannot form cycles, so the garbage collector need not look at them (``gc=False``): with
+thousands of jobs a full collection would otherwise stand still for longer than an election timeout. Times are Unix seconds, taken where a command was proposed (never read on apply).
+"""
+
+from distroml.model.events import Event
+from distroml.model.generations import Generation, Member
+from distroml.model.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
+from distroml.model.jobs import ENDURANCE_S, MAX_ENDURED_RESTARTS, Job, Result
+from distroml.model.nodes import GONE, Node, NodeStatus
+from distroml.model.saved import Checkpoint, CheckpointStatus, FolderPart, KeptFolder
+from distroml.model.statuses import (
+    ACTIVE,
+    ASSIGNED,
+    LIMITABLE,
+    STOPPED,
+    TERMINAL,
+    TRANSITIONS,
+    WAITING,
+    JobStatus,
+)
+
+__all__ = [
+    "ACTIVE",
+    "ASSIGNED",
+    "BLAMELESS",
+    "ENDURANCE_S",
+    "GONE",
+    "LIMITABLE",
+    "MAX_ENDURED_RESTARTS",
+    "STOPPED",
+    "TERMINAL",
+    "TRANSITIONS",
+    "WAITING",
+    "Cause",
+    "Checkpoint",
+    "CheckpointStatus",
+    "Culprit",
+    "Event",
+    "FailureKind",
+    "FolderPart",
+    "Generation",
+    "Incident",
+    "Job",
+    "JobStatus",
+    "KeptFolder",
+    "Member",
+    "Node",
+    "NodeStatus",
+    "Result",
+]

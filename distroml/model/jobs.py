@@ -1,0 +1,214 @@
+"""A job with its run."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from distroml.labels import Labels
+from distroml.model.generations import Generation
+from distroml.model.incidents import Culprit, Incident
+from distroml.model.saved import Checkpoint, CheckpointStatus, KeptFolder
+from distroml.model.statuses import (
+    STOPPED,
+    TERMINAL,
+    JobStatus,
+)
+from distroml.spec import JobSpec
+
+ENDURANCE_S = 300.0
+"""A generation of a script that ran for this long has made progress."""
+MAX_ENDURED_RESTARTS = 50
+"""After this many restarts that no longer counts: the script may fail at the same place
+each time."""
+
+
+class Result(Struct, frozen=True, gc=False, kw_only=True):
+    """What a finished run left behind."""
+
+    state_digest: str
+    """SHA-256 over the final model and optimizer tensors in name order."""
+    sample_digest: str = ""
+    """Rolling SHA-256 over the ids of the samples that the steps consumed."""
+    step: int
+    epoch: int
+    metrics: dict[str, float]
+    checkpoint_step: int | None = None
+    duration_s: float = 0.0
+
+
+class Job(Struct, frozen=True, gc=False, kw_only=True):
+    """A submitted job with its run, as every node knows it."""
+
+    job_id: str
+    run_id: str
+    spec: JobSpec
+    status: JobStatus
+    reason: str
+    created_at: float
+    changed_at: float
+    submit_index: int
+    """Log index of the submission: the order of the queue among equal priorities."""
+    change_index: int
+    started_at: float | None = None
+    finished_at: float | None = None
+    generation: Generation | None = None
+    """The newest one."""
+    outgoing: Generation | None = None
+    """The one that trains until the newest one, a planned change, has taken over."""
+    restarts: int = 0
+    strikes: int = 0
+    """Failures since the run last made progress. ``max_restarts`` limits them."""
+    first_strike: str = ""
+    """The first of these failures."""
+    highest_step: int = 0
+    """Most steps that were completed when a generation failed."""
+    backoff_s: float = 0.0
+    """How long to wait, from the failure, before the next generation is formed; 0: not at all."""
+    total_steps: int | None = None
+    checkpoints: tuple[Checkpoint, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    result: Result | None = None
+    stop_requested: bool = False
+    stopped: bool = False
+    """The stop request ended it, rather than a later cancellation."""
+    limited: bool = False
+    """Its time limit has passed: its ranks save their state at the next step boundary and end."""
+    initial: Checkpoint | None = None
+    """What the spec's ``init_from`` meant when the job was submitted; it is kept until the job has ended."""
+    save_request: int = 0
+    """How often a checkpoint was asked for."""
+    saved_request: int = 0
+    """The newest of these requests that a committed checkpoint has answered."""
+    committed_step: int = -1
+    """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
+    committed_generation: int = 0
+    """That checkpoint's generation. Files below that step from it or an earlier generation may have
+    been deleted."""
+    removed: tuple[str, ...] = ()
+    """Directories of checkpoints that were removed by request; their files go as soon as they can."""
+    imported: bool = False
+    """Its checkpoints were found in a store; it never ran in this cluster."""
+    size_bytes: int = 0
+    """What it takes in a snapshot of the state; 0 until it has ended."""
+    folder: KeptFolder | None = None
+    """What its script has written."""
+    submitted_by: str = ""
+    """Name of the caller; empty where the cluster had no accounts."""
+    relabelled: Labels | None = None
+    """Replaces the tags, notes and group of its specification."""
+
+    @property
+    def project(self) -> str:
+        return self.spec.project
+
+    @property
+    def labels(self) -> Labels:
+        """Its tags, notes and group as they are now."""
+        spec = self.spec
+        return self.relabelled or Labels(tags=spec.tags, notes=spec.notes, group=spec.group)
+
+    @property
+    def name(self) -> str:
+        return self.spec.name
+
+    @property
+    def generation_number(self) -> int:
+        """0 before the first generation is formed."""
+        return self.generation.number if self.generation else 0
+
+    @property
+    def generation_numbers(self) -> tuple[int, ...]:
+        """The newest generation, and the one that it replaces."""
+        both = (self.generation, self.outgoing)
+        return tuple(one.number for one in both if one is not None)
+
+    @property
+    def failures(self) -> int:
+        """How many incidents it has had, including those no longer kept."""
+        return self.incidents[-1].number if self.incidents else 0
+
+    @property
+    def at_work(self) -> Generation | None:
+        """The generation whose ranks train now, or would."""
+        return self.outgoing or self.generation
+
+    @property
+    def is_to_end(self) -> bool:
+        """Whether its ranks are to save their state at the next step boundary and end."""
+        return self.limited or self.stop_requested
+
+    @property
+    def is_to_save(self) -> bool:
+        """Whether a checkpoint was asked for that is not committed yet."""
+        return self.save_request > self.saved_request
+
+    def made_progress(self, highest_step: int, until: float) -> bool:
+        """Whether the present generation got further than any before it, given its steps and ``until`` when it worked."""
+        committed = any(one.generation in self.generation_numbers for one in self.checkpoints)
+        return committed or highest_step > self.highest_step or self._has_endured(until)
+
+    def _has_endured(self, until: float) -> bool:
+        """If a script does not show from which step it resumed, a long run counts as progress."""
+        running_at = self.generation.running_at if self.generation else None
+        shows_steps = bool(self.incidents) and self.incidents[-1].resume_step is not None
+        if self.spec.script is None or running_at is None or shows_steps:
+            return False
+        return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
+
+    def is_to_blame(self, node: str, worker: int) -> bool:
+        """Whether a process caused a generation to fail."""
+        culprit = Culprit(node, worker)
+        return any(culprit in incident.culprits for incident in self.incidents)
+
+    @property
+    def terminal(self) -> bool:
+        return self.status in TERMINAL
+
+    @property
+    def outcome(self) -> str | None:
+        """How the job ended: its last status, or ``STOPPED``; None while it is active."""
+        if not self.terminal:
+            return None
+        # Versions before ``stopped`` left a result only where the request was what ended it.
+        before = self.status is JobStatus.CANCELLED and self.stop_requested and self.result
+        return STOPPED if self.stopped or before else self.status.value
+
+    def newest_checkpoint(self) -> Checkpoint | None:
+        """The newest committed checkpoint not known to be corrupt."""
+        good = [c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED]
+        return max(good, key=lambda c: c.step, default=None)
+
+    def passed_by(self, generation: int) -> int:
+        """The step below which ``generation`` can no longer commit; -1 if there is none.
+
+        Unlisted checkpoints below it are garbage, and their files may be gone. That stays true even
+        if the newest checkpoint proves corrupt and is no longer listed.
+        """
+        newest = self.newest_checkpoint()
+        passed = newest.step if newest is not None else -1
+        return (
+            max(passed, self.committed_step) if generation <= self.committed_generation else passed
+        )
+
+    def origin(self) -> Checkpoint | None:
+        """What ranks without a state begin with: the newest checkpoint of the run, else the initial one."""
+        return self.newest_checkpoint() or self.initial
+
+    def source_of(self, generation: Generation) -> Checkpoint | None:
+        """The checkpoint that a generation reads if none of its ranks has a state at least
+        as new."""
+        if generation.from_initial:
+            return self.initial
+        wanted = generation.checkpoint_step
+        return next((one for one in self.checkpoints if one.step == wanted), None)
+
+    def steps_in(self, checkpoint: Checkpoint | None) -> int:
+        """Steps of this run that are done in ``checkpoint``; 0 where only its weights are taken."""
+        if checkpoint is None or (checkpoint is self.initial and self.takes_weights_only):
+            return 0
+        return checkpoint.step
+
+    @property
+    def takes_weights_only(self) -> bool:
+        """Whether the run begins at step 0 with another job's model."""
+        return self.spec.init_from is not None and self.spec.init_from.weights_only

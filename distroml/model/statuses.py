@@ -1,0 +1,55 @@
+"""Where a job stands, and what may follow what."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class JobStatus(StrEnum):
+    """Where a job stands; ``TRANSITIONS`` says what may follow what."""
+
+    QUEUED = "QUEUED"
+    STARTING = "STARTING"
+    RUNNING = "RUNNING"
+    CHECKPOINTING = "CHECKPOINTING"
+    RECOVERING = "RECOVERING"
+    STOPPING = "STOPPING"
+    COMPLETED = "COMPLETED"
+    FAILED = "FAILED"
+    CANCELLED = "CANCELLED"
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether nothing follows."""
+        return self in TERMINAL
+
+
+STOPPED = "STOPPED"
+"""How a job ended that was stopped on request; its status is CANCELLED."""
+
+_S = JobStatus
+TRANSITIONS: dict[JobStatus, frozenset[JobStatus]] = {
+    _S.QUEUED: frozenset({_S.STARTING, _S.FAILED, _S.CANCELLED}),
+    _S.STARTING: frozenset({_S.RUNNING, _S.RECOVERING, _S.STOPPING, _S.FAILED, _S.CANCELLED}),
+    _S.RUNNING: frozenset(
+        {_S.CHECKPOINTING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED, _S.FAILED, _S.CANCELLED}
+    ),
+    _S.CHECKPOINTING: frozenset(
+        {_S.RUNNING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED, _S.FAILED, _S.CANCELLED}
+    ),
+    _S.RECOVERING: frozenset({_S.STARTING, _S.FAILED, _S.CANCELLED}),
+    _S.STOPPING: frozenset({_S.COMPLETED, _S.FAILED, _S.CANCELLED}),
+    _S.COMPLETED: frozenset(),
+    _S.FAILED: frozenset(),
+    _S.CANCELLED: frozenset(),
+}
+"""The protocol of a job as data; the diagram in the docs is drawn from this table."""
+
+TERMINAL = frozenset(status for status, following in TRANSITIONS.items() if not following)
+ACTIVE = frozenset(TRANSITIONS) - TERMINAL
+ASSIGNED = frozenset({_S.STARTING, _S.RUNNING, _S.CHECKPOINTING, _S.STOPPING})
+"""States in which the current generation's members should have workers."""
+WAITING = ACTIVE - ASSIGNED
+"""States in which a job waits for slots, or for another precondition of its next generation."""
+LIMITABLE = (ASSIGNED | {_S.RECOVERING}) - {_S.STOPPING}
+"""States in which a run may find that its time is over."""
