@@ -34,6 +34,7 @@ _COLOURS = {
     "CHECKPOINTING": "green",
     "COMPLETED": "bold green",
     "RECOVERING": "yellow",
+    "PAUSED": "blue",
     "STOPPING": "yellow",
     "FAILED": "bold red",
     "CANCELLED": "red",

@@ -12,6 +12,8 @@ class SubmitJob(Write, frozen=True, gc=False, kw_only=True):
     job_id: str
     run_id: str
     spec: JobSpec
+    code_bytes: int = 0
+    """Size of ``spec.code``, which counts against the project's quota."""
 
 
 class CancelJob(Write, frozen=True, gc=False, kw_only=True):

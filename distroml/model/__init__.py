@@ -9,22 +9,25 @@ thousands of jobs a full collection would otherwise stand still for longer than 
 from distroml.model.events import Event
 from distroml.model.generations import Generation, Member
 from distroml.model.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
-from distroml.model.jobs import ENDURANCE_S, MAX_ENDURED_RESTARTS, Job, Result
+from distroml.model.jobs import ENDURANCE_S, MAX_ENDURED_RESTARTS, Job, Preemption, Release, Result
 from distroml.model.nodes import GONE, Node, NodeStatus
 from distroml.model.saved import Checkpoint, CheckpointStatus, FolderPart, KeptFolder
 from distroml.model.statuses import (
     ACTIVE,
+    ADMITTED,
     ASSIGNED,
     LIMITABLE,
     STOPPED,
     TERMINAL,
     TRANSITIONS,
     WAITING,
+    WITHOUT_SLOTS,
     JobStatus,
 )
 
 __all__ = [
     "ACTIVE",
+    "ADMITTED",
     "ASSIGNED",
     "BLAMELESS",
     "ENDURANCE_S",
@@ -35,6 +38,7 @@ __all__ = [
     "TERMINAL",
     "TRANSITIONS",
     "WAITING",
+    "WITHOUT_SLOTS",
     "Cause",
     "Checkpoint",
     "CheckpointStatus",
@@ -50,5 +54,7 @@ __all__ = [
     "Member",
     "Node",
     "NodeStatus",
+    "Preemption",
+    "Release",
     "Result",
 ]

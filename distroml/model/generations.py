@@ -37,7 +37,7 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     from_initial: bool = False
     """``checkpoint_step`` is that of the job's ``initial`` one, which is another job's."""
     vacated: bool = False
-    """Its ranks are to save a checkpoint at a step boundary and end, since they have to go elsewhere."""
+    """Its ranks are to save a checkpoint at a step boundary and end, since they have to leave their slots."""
 
     @property
     def places(self) -> tuple[Member, ...]:

@@ -8,11 +8,7 @@ from distroml.labels import Labels
 from distroml.model.generations import Generation
 from distroml.model.incidents import Culprit, Incident
 from distroml.model.saved import Checkpoint, CheckpointStatus, KeptFolder
-from distroml.model.statuses import (
-    STOPPED,
-    TERMINAL,
-    JobStatus,
-)
+from distroml.model.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
 from distroml.spec import JobSpec
 
 ENDURANCE_S = 300.0
@@ -34,6 +30,25 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     metrics: dict[str, float]
     checkpoint_step: int | None = None
     duration_s: float = 0.0
+
+
+class Preemption(Struct, frozen=True, gc=False, kw_only=True):
+    """Why a run has to go back to the queue."""
+
+    reason: str
+    waiter: tuple[str, int] | None = None
+    """The job that is to have the slots, and its generation until it does. Never shown: it may be another project's."""
+
+
+class Release(Struct, frozen=True, gc=False, kw_only=True):
+    """The last time that a run gave up its slots because it was paused or preempted."""
+
+    generation: int
+    step: int
+    ran_s: float
+    """For how long it had run by then, without earlier pauses."""
+    resumed_at: float | None = None
+    """When it got slots again."""
 
 
 class Job(Struct, frozen=True, gc=False, kw_only=True):
@@ -96,6 +111,13 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """Name of the caller; empty where the cluster had no accounts."""
     relabelled: Labels | None = None
     """Replaces the tags, notes and group of its specification."""
+    code_bytes: int = 0
+    """Size of the code that its specification names."""
+    pause_requested: bool = False
+    """It is PAUSED, or will be once its state is saved."""
+    preempted: Preemption | None = None
+    """Kept until it leaves the queue again."""
+    release: Release | None = None
 
     @property
     def project(self) -> str:
@@ -136,6 +158,22 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     def is_to_end(self) -> bool:
         """Whether its ranks are to save their state at the next step boundary and end."""
         return self.limited or self.stop_requested
+
+    @property
+    def is_to_release(self) -> bool:
+        """Whether it has yet to save its state and free its slots. A request to end comes before that."""
+        asked = self.pause_requested or self.preempted is not None
+        return asked and self.status in LIMITABLE and not self.is_to_end
+
+    @property
+    def admitted_generation(self) -> int:
+        """The generation with which it last left the queue, or next will."""
+        return self.release.generation + 1 if self.release else 1
+
+    @property
+    def admitted_at(self) -> float | None:
+        """When it last left the queue; None while it is there, or paused."""
+        return self.release.resumed_at if self.release else self.started_at
 
     @property
     def is_to_save(self) -> bool:

@@ -58,6 +58,10 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     """Checkpoint directories that are in the tree only in case no newer one is whole."""
     logs: tuple[str, ...] = ()
     """Files that are appended to, although their names do not say so."""
+    size_bytes: int = 0
+    """Of the contents in its tree that the folder's base does not have."""
+    base_bytes: int = 0
+    """Of the contents in that base."""
 
 
 class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
@@ -72,6 +76,11 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
     """By their ``node_rank``."""
     index: int = 0
     """Log index of the last commit."""
+
+    @property
+    def size_bytes(self) -> int:
+        base_bytes = max((part.base_bytes for part in self.parts), default=0)
+        return base_bytes + sum(part.size_bytes for part in self.parts)
 
     @property
     def trees(self) -> tuple[str, ...]:

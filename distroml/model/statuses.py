@@ -13,6 +13,7 @@ class JobStatus(StrEnum):
     RUNNING = "RUNNING"
     CHECKPOINTING = "CHECKPOINTING"
     RECOVERING = "RECOVERING"
+    PAUSED = "PAUSED"
     STOPPING = "STOPPING"
     COMPLETED = "COMPLETED"
     FAILED = "FAILED"
@@ -28,16 +29,16 @@ STOPPED = "STOPPED"
 """How a job ended that was stopped on request; its status is CANCELLED."""
 
 _S = JobStatus
+WITHOUT_SLOTS = frozenset({_S.QUEUED, _S.PAUSED})
+"""States of an active job that has no processes: it has not started, or has released its slots."""
+_INTERRUPTED = WITHOUT_SLOTS | {_S.FAILED, _S.CANCELLED}
 TRANSITIONS: dict[JobStatus, frozenset[JobStatus]] = {
-    _S.QUEUED: frozenset({_S.STARTING, _S.FAILED, _S.CANCELLED}),
-    _S.STARTING: frozenset({_S.RUNNING, _S.RECOVERING, _S.STOPPING, _S.FAILED, _S.CANCELLED}),
-    _S.RUNNING: frozenset(
-        {_S.CHECKPOINTING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED, _S.FAILED, _S.CANCELLED}
-    ),
-    _S.CHECKPOINTING: frozenset(
-        {_S.RUNNING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED, _S.FAILED, _S.CANCELLED}
-    ),
-    _S.RECOVERING: frozenset({_S.STARTING, _S.FAILED, _S.CANCELLED}),
+    _S.QUEUED: frozenset({_S.STARTING, _S.PAUSED, _S.FAILED, _S.CANCELLED}),
+    _S.STARTING: _INTERRUPTED | {_S.RUNNING, _S.RECOVERING, _S.STOPPING},
+    _S.RUNNING: _INTERRUPTED | {_S.CHECKPOINTING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED},
+    _S.CHECKPOINTING: _INTERRUPTED | {_S.RUNNING, _S.RECOVERING, _S.STOPPING, _S.COMPLETED},
+    _S.RECOVERING: _INTERRUPTED | {_S.STARTING},
+    _S.PAUSED: frozenset({_S.QUEUED, _S.CANCELLED}),
     _S.STOPPING: frozenset({_S.COMPLETED, _S.FAILED, _S.CANCELLED}),
     _S.COMPLETED: frozenset(),
     _S.FAILED: frozenset(),
@@ -49,7 +50,9 @@ TERMINAL = frozenset(status for status, following in TRANSITIONS.items() if not 
 ACTIVE = frozenset(TRANSITIONS) - TERMINAL
 ASSIGNED = frozenset({_S.STARTING, _S.RUNNING, _S.CHECKPOINTING, _S.STOPPING})
 """States in which the current generation's members should have workers."""
-WAITING = ACTIVE - ASSIGNED
+ADMITTED = ACTIVE - WITHOUT_SLOTS
+"""States in which a job counts against its project's quota."""
+WAITING = ACTIVE - ASSIGNED - {_S.PAUSED}
 """States in which a job waits for slots, or for another precondition of its next generation."""
-LIMITABLE = (ASSIGNED | {_S.RECOVERING}) - {_S.STOPPING}
-"""States in which a run may find that its time is over."""
+LIMITABLE = ADMITTED - {_S.STOPPING}
+"""States in which a run may find that its time is over, or be asked to release its slots."""

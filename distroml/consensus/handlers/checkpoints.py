@@ -9,6 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.consensus.handlers.admission import check_storage, find_project
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -261,7 +262,12 @@ def _import_checkpoints(
     state: ClusterState, context: Context, command: c.ImportCheckpoints
 ) -> Change:
     """Make the record of a job that ended long ago, or add to it. What is known already stays as it is."""
+    project = find_project(state, command.spec.project)
     job = state.jobs.get(command.job_id)
+    if job is not None and job.project != project.name:
+        raise Refused(
+            "conflict", f"The id '{command.job_id}' is taken; nothing is imported over it."
+        )
     if job is None:
         made = Job(
             job_id=command.job_id,
@@ -292,6 +298,7 @@ def _import_checkpoints(
     if len(known) > MAX_CHECKPOINTS:
         raise Refused("too-many-requests", f"a job keeps at most {MAX_CHECKPOINTS} checkpoints")
     added = [one for one in known.values() if one not in job.checkpoints]
+    check_storage(state, project, sum(one.size_bytes for one in added), "The import")
     checkpoints = tuple(known[step] for step in sorted(known))
     removed = _still_removed(job, added)
     told = tuple(

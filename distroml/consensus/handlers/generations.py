@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.consensus.handlers.admission import charged, check_ranks
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -48,7 +49,11 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
     incidents = job.incidents
-    if incidents and incidents[-1].next_generation is None:
+    if job.status is S.QUEUED:
+        state = charged(state, job, len(generation.members))
+        release = job.release and replace(job.release, resumed_at=context.at)
+        job = replace(job, preempted=None, release=release)
+    elif incidents and incidents[-1].next_generation is None:
         recovering = replace(
             incidents[-1],
             next_generation=generation.number,
@@ -81,14 +86,15 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
     return told(state, job, context, generation.reason, generation=generation, outgoing=job.at_work)
 
 
-def _check_members(state: ClusterState, job: Job, members: Iterable[Member]) -> None:
+def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> None:
     """The last line of defence: a slot is never given twice, a gone node never gets a rank.
 
     A rank may stay on a drained node, but no new one may be placed there. For a recovering job this
     includes a rank that a planned change was about to move.
     """
+    check_ranks(state, job, len(members))
     used = state.slots_used(but_for=job.job_id)
-    present = [one for one in (job.generation, job.outgoing) if one is not None]
+    present = [one for one in (job.generation, job.outgoing) if one and job.status is not S.QUEUED]
     staying = {member.node for one in present for member in one.members}
     for member in members:
         node = state.nodes.get(member.node)
@@ -144,8 +150,9 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
         if command.resume_step is not None:
             recovered = replace(recovered, resume_step=command.resume_step)
         incidents = (*incidents[:-1], recovered)
+    vacated = job.generation.vacated or job.is_to_release
     changes: dict[str, Any] = {
-        "generation": replace(job.generation, running_at=context.at),
+        "generation": replace(job.generation, running_at=context.at, vacated=vacated),
         "outgoing": None,
         "incidents": incidents,
         "total_steps": command.total_steps,

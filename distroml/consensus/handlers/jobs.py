@@ -9,6 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.accounts import ANYBODY, Actor
+from distroml.consensus.handlers.admission import check_submission
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -30,6 +32,7 @@ S = JobStatus
 def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> Change:
     if command.job_id in state.jobs:
         raise Refused("conflict", f"job '{command.job_id}' exists already")
+    check_submission(state, command.spec, command.code_bytes)
     job = Job(
         job_id=command.job_id,
         run_id=command.run_id,
@@ -42,7 +45,16 @@ def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> 
         change_index=context.index,
         initial=_initial(state, command.spec),
     )
+    if state.level >= 5:
+        job = replace(job, submitted_by=_name_of(command.by), code_bytes=command.code_bytes)
     return with_new_job(state, context, job)
+
+
+def _name_of(actor: Actor | None) -> str:
+    """Empty where the cluster has no accounts."""
+    if actor is None or (actor.name == ANYBODY.name and not actor.token_id):
+        return ""
+    return actor.name
 
 
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
@@ -68,7 +80,7 @@ def _initial(state: ClusterState, spec: JobSpec) -> Checkpoint | None:
     if wanted is None or wanted.job is None:  # a file is read by the workers
         return None
     other = state.jobs.get(wanted.job)
-    if other is None:
+    if other is None or other.project != spec.project:
         raise Refused("invalid-spec", f"init_from.job: there is no job '{wanted.job}'.")
     if wanted.step is None:
         found = other.newest_checkpoint()
@@ -123,7 +135,7 @@ def _stop_job(state: ClusterState, context: Context, command: c.StopJob) -> Chan
         raise Refused("conflict", f"Job '{job.job_id}' is {job.status}; it cannot be stopped.")
     if job.status is S.STOPPING:
         return Change(state, job_id=job.job_id)
-    if job.status in (S.QUEUED, S.RECOVERING):
+    if job.status in (S.QUEUED, S.PAUSED, S.RECOVERING):
         stopped = state.level >= 2
         reason = _stopped_at_once(job) if stopped else _stopped_at_once_before_level_2(job)
         return moved(state, job, context, S.CANCELLED, reason, stop_requested=True, stopped=stopped)
@@ -131,10 +143,13 @@ def _stop_job(state: ClusterState, context: Context, command: c.StopJob) -> Chan
 
 
 def _stopped_at_once(job: Job) -> str:
-    if job.status is S.QUEUED:
+    if job.generation is None:
         return "stopped on request before it started"
     newest = job.newest_checkpoint()
     left = f"its checkpoint of step {newest.step} is kept" if newest else "it has no checkpoint"
+    if job.status is not S.RECOVERING:
+        left = "what its script had saved is kept" if job.spec.script else left
+        return f"stopped on request while it was {job.status.lower()}; {left}"
     return f"stopped on request while it recovered from a failure; {left}"
 
 

@@ -347,6 +347,7 @@ _HANDLERS: Final[dict[JobStatus, Callable[[Turn, Job], list[Decision]]]] = {
     JobStatus.RUNNING: _on_running,
     JobStatus.CHECKPOINTING: _on_running,
     JobStatus.RECOVERING: on_recovering,
+    JobStatus.PAUSED: _on_ended,
     JobStatus.STOPPING: _on_stopping,
     JobStatus.COMPLETED: _on_ended,
     JobStatus.FAILED: _on_ended,

@@ -1,0 +1,72 @@
+"""Projects and their quotas."""
+
+from __future__ import annotations
+
+import msgspec
+
+from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.responses import Json
+from distroml.errors import InvalidRequest
+from distroml.projects import NAME_RULE, ProjectName
+
+
+class ProjectCalls(Calls):
+    """Settings are named as in the API, such as ``weight=2, quota={"slots": 8}``."""
+
+    async def projects(self) -> Json:
+        """The projects that you are a member of, with quotas and usage: ``{"projects": [...]}``."""
+        return await self._transport.call("GET", "/api/projects")
+
+    async def project(self, name: str) -> Json:
+        """One project with its quota and usage."""
+        return await self._transport.call("GET", _path(name))
+
+    async def create_project(
+        self, name: str, *, key: str | None = None, **settings: object
+    ) -> Json:
+        """Make a project.
+
+        Raises:
+            Conflict: the name is taken.
+        """
+        body = msgspec.json.encode({"name": _checked(name), **settings})
+        return await self._transport.call("POST", "/api/projects", body=body, key=key or new_key())
+
+    async def change_project(
+        self, name: str, *, key: str | None = None, **settings: object
+    ) -> Json:
+        """Change these settings and no others; None lifts a limit."""
+        body = msgspec.json.encode(settings)
+        return await self._transport.call("PATCH", _path(name), body=body, key=key or new_key())
+
+    async def remove_project(self, name: str, *, key: str | None = None) -> None:
+        """Remove a project.
+
+        Raises:
+            Conflict: it still has jobs.
+        """
+        await self._transport.call("DELETE", _path(name), key=key or new_key())
+
+
+class BlockingProjectCalls:
+    """The same for ``Client``."""
+
+    projects = blocking(ProjectCalls.projects)
+    project = blocking(ProjectCalls.project)
+    create_project = blocking(ProjectCalls.create_project)
+    change_project = blocking(ProjectCalls.change_project)
+    remove_project = blocking(ProjectCalls.remove_project)
+
+
+def _path(name: str) -> str:
+    return f"/api/projects/{_checked(name)}"
+
+
+def _checked(name: str) -> str:
+    try:
+        msgspec.convert(name, ProjectName)
+    except ValueError:
+        raise InvalidRequest(
+            f"A project's name is {NAME_RULE}; {name!r} is not.", field="name"
+        ) from None
+    return name

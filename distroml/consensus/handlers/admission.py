@@ -1,0 +1,102 @@
+"""What a project lets in: the checks of its quota and policy that the handlers of jobs share."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distroml.consensus import usage
+from distroml.consensus.handlers.change import Refused
+from distroml.consensus.state import ClusterState
+from distroml.model import ADMITTED, Job, JobStatus
+from distroml.projects import Project, Quota
+from distroml.spec import JobSpec
+
+_RAISE = "ask an administrator to raise the quota"
+
+
+def find_project(state: ClusterState, name: str) -> Project:
+    """Find a project. Raises Refused where there is none."""
+    project = state.project(name)
+    if project is None:
+        raise Refused(
+            "not-found", f"There is no project '{name}'; 'distroml project ls' lists yours."
+        )
+    return project
+
+
+def check_submission(state: ClusterState, spec: JobSpec, code_bytes: int) -> None:
+    """Refuse a job that its project could never run, or whose code it has no room for."""
+    project = find_project(state, spec.project)
+    if limit := usage.exceeded(project.quota, usage.least_of(spec)):
+        raise Refused(
+            "quota-exceeded",
+            f"The job could never start: project '{project.name}' has a quota of {limit}. "
+            f"{_advice(project.quota, spec)}.",
+        )
+    policy = project.preemption
+    if not spec.preemptible and policy.enabled and not policy.may_opt_out:
+        raise Refused(
+            "invalid-spec",
+            f"preemptible: jobs of project '{project.name}' may not opt out of preemption; leave the field out.",
+        )
+    if code_bytes and project.quota.stored_bytes is not None and not _has_code(state, spec):
+        check_storage(state, project, code_bytes, "The job's code")
+
+
+def _advice(quota: Quota, spec: JobSpec) -> str:
+    if spec.script and not usage.exceeded(replace(quota, gpus=None), usage.least_of(spec)):
+        return f'Each worker of a script counts as a GPU; set env.CUDA_VISIBLE_DEVICES to "" if it needs none, or {_RAISE}'
+    if usage.exceeded(quota, usage.of_workers(1, gpus=usage.takes_gpus(spec), jobs=1)):
+        return f"Use another project, or {_RAISE}"
+    return f"It needs {spec.resources.fewest}; lower resources.workers or resources.min_workers, or {_RAISE}"
+
+
+def _has_code(state: ClusterState, spec: JobSpec) -> bool:
+    specs = (
+        job.spec for job in reversed(state.jobs.values())
+    )  # a sweep's last job is near the end
+    return any(one.code == spec.code and one.project == spec.project for one in specs)
+
+
+def check_storage(state: ClusterState, project: Project, more_bytes: int, what: str) -> None:
+    """Refuse ``what`` if it would take a project beyond the bytes that it may store."""
+    limit_bytes = project.quota.stored_bytes
+    if limit_bytes is None or not more_bytes:
+        return
+    own = (job for job in state.jobs.values() if job.spec.project == project.name)
+    stored_bytes = usage.stored_bytes(own).total()
+    if stored_bytes + more_bytes > limit_bytes:
+        raise Refused(
+            "quota-exceeded",
+            f"{what} has {more_bytes:,} bytes, and project '{project.name}' stores {stored_bytes:,} of the "
+            f"{limit_bytes:,} that it may. Remove jobs or checkpoints, or {_RAISE}.",
+        )
+
+
+def check_ranks(state: ClusterState, job: Job, ranks: int) -> None:
+    """Refuse a start or growth beyond the quota: the scheduler does not see decisions that are under way."""
+    quota, more = find_project(state, job.project).quota, ranks - usage.usage_of(job).slots
+    if quota == Quota() or more <= 0:
+        return
+    own = (
+        one for one in state.jobs.values() if one.status in ADMITTED and one.project == job.project
+    )
+    used = sum(map(usage.usage_of, own), usage.Usage())
+    wanted = usage.of_workers(
+        more, gpus=usage.takes_gpus(job.spec), jobs=int(job.status is JobStatus.QUEUED)
+    )
+    if limit := usage.exceeded(quota, wanted, used):
+        raise Refused("quota-exceeded", f"project '{job.project}' has a quota of {limit}")
+
+
+def charged(state: ClusterState, job: Job, ranks: int) -> ClusterState:
+    """The state in which a job's project has had its turn to start (start-time fair queuing).
+
+    Debts are relative to the newest start, so a project cannot save up turns while it is idle.
+    """
+    if not state.projects:
+        return state
+    paid = state.start_debts.get(job.project, 0.0)
+    debts = {name: debt - paid for name, debt in state.start_debts.items() if debt > paid}
+    debts[job.project] = ranks / find_project(state, job.project).weight
+    return replace(state, start_debts=debts)

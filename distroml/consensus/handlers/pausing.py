@@ -1,0 +1,101 @@
+"""A run is paused or preempted, releases its slots, and is resumed. None of this is an incident.
+
+The request is kept on the job, not on a generation, so it outlasts failures until the slots are free.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.commands.pausing import PauseJob, PreemptRun, ReleaseSlots, ResumeJob
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Handlers,
+    Refused,
+    current_job,
+    find_job,
+    moved,
+    told,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import LIMITABLE, Job, JobStatus, Preemption, Release
+
+S = JobStatus
+_PAUSED: Final = "paused on request"
+_RESUMED: Final = "resumed on request"
+
+
+def _pause_job(state: ClusterState, context: Context, command: PauseJob) -> Change:
+    job = _going_on(state, command.job_id, "paused")
+    if job.pause_requested:
+        return Change(state, job_id=job.job_id)
+    if job.status is S.QUEUED:
+        reason = f"{_PAUSED} while it waited for its turn"
+        return moved(state, job, context, S.PAUSED, reason, pause_requested=True)
+    return told(
+        state, _vacated(job), context, "it pauses once its state is saved", pause_requested=True
+    )
+
+
+def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Change:
+    job = _going_on(state, command.job_id, "resumed")
+    if not job.pause_requested:
+        return Change(state, job_id=job.job_id)
+    if job.status is S.PAUSED:
+        return moved(state, job, context, S.QUEUED, _RESUMED, pause_requested=False)
+    # Ranks that were told to end cannot be called back: the run passes through the queue.
+    ends = job.status is not S.RECOVERING and job.generation is not None and job.generation.vacated
+    preempted = job.preempted or (
+        Preemption(reason="paused and resumed on request") if ends else None
+    )
+    return told(state, job, context, _RESUMED, pause_requested=False, preempted=preempted)
+
+
+def _going_on(state: ClusterState, job_id: str, wanted: str) -> Job:
+    job = find_job(state, job_id)
+    if job.terminal or job.is_to_end:
+        stands = job.outcome or "about to end"
+        raise Refused("conflict", f"Job '{job_id}' is {stands}; it cannot be {wanted}.")
+    return job
+
+
+def _preempt_run(state: ClusterState, context: Context, command: PreemptRun) -> Change:
+    job = current_job(state, command.job_id, command.generation, *LIMITABLE)
+    if job.is_to_end or job.is_to_release:
+        return Change(state, job_id=job.job_id)
+    return told(
+        state, _vacated(job), context, command.preemption.reason, preempted=command.preemption
+    )
+
+
+def _vacated(job: Job) -> Job:
+    """The job with its ranks told to save and end. Ranks that do not train yet are told by ``MarkRunning``."""
+    if job.generation is None or job.generation.running_at is None:
+        return job
+    return replace(job, generation=replace(job.generation, vacated=True))
+
+
+def _release_slots(state: ClusterState, context: Context, command: ReleaseSlots) -> Change:
+    job = current_job(state, command.job_id, command.generation, *LIMITABLE)
+    if not job.is_to_release:
+        raise Refused("wrong-status", f"job '{job.job_id}' is no longer asked to free its slots")
+    status, why = S.PAUSED, _PAUSED
+    if job.preempted is not None and not job.pause_requested:
+        status, why = S.QUEUED, job.preempted.reason
+    if job.status is not S.RECOVERING and job.made_progress(command.step, context.at):
+        job = replace(job, strikes=0, first_strike="", backoff_s=0.0)
+    release = Release(generation=command.generation, step=command.step, ran_s=command.ran_s)
+    return moved(
+        state, job, context, status, f"{why}; {command.kept}", outgoing=None, release=release
+    )
+
+
+HANDLERS: Final[Handlers] = {
+    PauseJob: _pause_job,
+    ResumeJob: _resume_job,
+    PreemptRun: _preempt_run,
+    ReleaseSlots: _release_slots,
+}

@@ -1,0 +1,57 @@
+"""Projects are made, changed and removed."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.consensus.handlers.admission import find_project
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
+from distroml.consensus.state import ClusterState
+from distroml.projects import DEFAULT_PROJECT, MAX_PROJECTS, Project, patched
+
+
+def _create_project(state: ClusterState, context: Context, command: CreateProject) -> Change:
+    if state.project(command.project.name) is not None:
+        raise Refused(
+            "conflict",
+            f"Project '{command.project.name}' exists already; 'distroml project set' changes it.",
+        )
+    if len(state.projects.keys() | {DEFAULT_PROJECT}) >= MAX_PROJECTS:
+        raise Refused(
+            "conflict", f"A cluster has at most {MAX_PROJECTS} projects; remove one first."
+        )
+    return _with_project(state, command.project)
+
+
+def _change_project(state: ClusterState, context: Context, command: ChangeProject) -> Change:
+    return _with_project(state, patched(find_project(state, command.project), command.patch))
+
+
+def _with_project(state: ClusterState, project: Project) -> Change:
+    return Change(replace(state, projects={**state.projects, project.name: project}))
+
+
+def _remove_project(state: ClusterState, context: Context, command: RemoveProject) -> Change:
+    name = find_project(state, command.project).name
+    if name == DEFAULT_PROJECT:
+        raise Refused(
+            "conflict", f"Project '{name}' cannot be removed; a quota of 0 slots closes it."
+        )
+    if jobs := sum(job.project == name for job in state.jobs.values()):
+        raise Refused(
+            "conflict",
+            f"Project '{name}' still has jobs ({jobs}, finished ones included); remove them first.",
+        )
+    projects = {key: one for key, one in state.projects.items() if key != name}
+    debts = {key: one for key, one in state.start_debts.items() if key != name}
+    return Change(replace(state, projects=projects, start_debts=debts))
+
+
+HANDLERS: Final[Handlers] = {
+    CreateProject: _create_project,
+    ChangeProject: _change_project,
+    RemoveProject: _remove_project,
+}
