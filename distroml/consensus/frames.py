@@ -46,7 +46,7 @@ Counter = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class Channel(enum.IntEnum):
-    """Who a frame is for. RAFT, PROPOSE and BARRIER travel on the control lane, the others on the bulk lane."""
+    """Who a frame is for. ``LANE_OF`` says on which lane it travels."""
 
     RAFT = 1
     PROPOSE = 2
@@ -55,6 +55,7 @@ class Channel(enum.IntEnum):
     BARRIER = 5
     COPIES = 6
     BLOBS = 7
+    HEARTBEAT = 8
 
 
 class Lane(enum.IntEnum):
@@ -72,6 +73,7 @@ LANE_OF: Final[dict[int, Lane]] = {
     Channel.BARRIER: Lane.CONTROL,
     Channel.COPIES: Lane.BULK,
     Channel.BLOBS: Lane.BULK,
+    Channel.HEARTBEAT: Lane.CONTROL,
 }
 
 

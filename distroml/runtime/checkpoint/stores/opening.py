@@ -12,7 +12,7 @@ from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore
 from distroml.store_urls import LOCAL, StoreSettings, StoreUrl, parse_store
 
-__all__ = ["LOCAL", "Stores", "preload"]
+__all__ = ["LOCAL", "Stores", "open_place", "preload"]
 
 MAX_OPENED = 256
 """Limit on cached stores. They own no connections, so an evicted one can simply be reopened."""
@@ -51,6 +51,11 @@ class Stores:
                     del self._opened[next(iter(self._opened))]
                 store = self._opened[name] = _open(name, self._settings)
             return store
+
+
+def open_place(place: str | Path) -> CheckpointStore:
+    """The store that a script names: a URL, or a directory, which is made where it is missing."""
+    return _open(str(place), StoreSettings()) if "://" in str(place) else FileStore(place)
 
 
 def preload(name: str) -> None:

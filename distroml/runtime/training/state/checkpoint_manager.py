@@ -4,6 +4,8 @@ The same files, written in the same way; only the commit differs, since there is
 checkpoint exists once its manifest does, which rank 0 creates after all ranks have reported that
 their shares are durable. The ranks are those of ``torch.distributed``, if that is initialised; each
 holds the whole state, as data parallel ones do, and writes a share.
+
+Bytes are saved apart from that, by each rank for itself (``checkpoint.byte_files``).
 """
 
 from __future__ import annotations
@@ -11,10 +13,10 @@ from __future__ import annotations
 import re
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, overload
 
 import msgspec
 import torch
@@ -23,10 +25,18 @@ import torch.distributed as dist
 from distroml.errors import CorruptCheckpoint, DistroMLError, NotFound, StoreError
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
+from distroml.runtime.checkpoint.byte_files import (
+    KEEP_LAST,
+    ByteFiles,
+    LoadedBytes,
+    SavedBytes,
+    frozen,
+)
+from distroml.runtime.checkpoint.byte_save import ByteSave
 from distroml.runtime.checkpoint.commit import publish_latest, recover, write_manifest
 from distroml.runtime.checkpoint.manifest import checkpoint_directory, checkpoints_directory
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore
-from distroml.runtime.checkpoint.stores.opening import LOCAL, Stores
+from distroml.runtime.checkpoint.stores.interface import Buffer
+from distroml.runtime.checkpoint.stores.opening import open_place
 from distroml.runtime.checkpoint.writer import ShardIdentity, ShardWriter
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.snapshot import read_checkpoint, share_of
@@ -69,7 +79,7 @@ _trouble_decoder = msgspec.json.Decoder(_Trouble)
 
 
 class CheckpointManager:
-    """Saves and restores nested dicts of tensors and plain values.
+    """Saves and restores nested dicts of tensors and plain values, or bytes.
 
     With ``torch.distributed`` initialised every rank makes one, and calls ``save_async``, ``wait`` and ``restore`` alike.
 
@@ -77,16 +87,19 @@ class CheckpointManager:
         place: a directory, which all ranks see and which is made where it is missing, or the URL of a store:
             ``file:///directory`` (which is there), ``s3://bucket/prefix``, ``gs://…`` or ``az://…``.
         name: of what is trained; each name has checkpoints of its own.
+        keep_last: how many saves of bytes stay; default 5. Saves of dicts all stay.
 
     Raises:
         StoreError: there is no such kind of store.
         DistroMLError: ``name`` is invalid.
     """
 
-    def __init__(self, place: str | Path, *, name: str = "script") -> None:
+    def __init__(
+        self, place: str | Path, *, name: str = "script", keep_last: int | None = None
+    ) -> None:
         if not _NAME.match(name):
             raise DistroMLError(f"'{name}' is not a name: letters, digits, '.', '_' and '-' are.")
-        self._store = _open(str(place))
+        self._store = open_place(place)
         self._name = name
         self._writer = ShardWriter(self._store, self._durable, self._abandoned)
         self._failure = ""
@@ -99,14 +112,25 @@ class CheckpointManager:
         (attempt, *_) = self._exchange(str(int(time.time())).encode())
         self._attempt = int(attempt)
         """Names what this attempt writes where an earlier one left other bytes under the plain name."""
+        self._keep_last = keep_last
+        kept = KEEP_LAST if keep_last is None else keep_last
+        self._byte_files = ByteFiles(self._store, f"{name}/bytes", self._rank, kept)
+        self._byte_save: ByteSave | None = None
 
-    def save_async(self, state: dict[str, Any], step: int) -> None:
+    @overload
+    def save_async(self, state: dict[str, Any], step: int) -> None: ...
+    @overload
+    def save_async(self, state: Buffer, step: int) -> Coroutine[Any, Any, SavedBytes]: ...
+    def save_async(
+        self, state: dict[str, Any] | Buffer, step: int
+    ) -> Coroutine[Any, Any, SavedBytes] | None:
         """Copy ``state`` and save it in the background; returns once it may be changed again.
 
         A save still in progress is awaited first. If it failed, this only warns; ``wait`` raises.
 
         Args:
-            state: dicts, lists and tuples of tensors and plain values, as ``state_dict()`` gives them.
+            state: dicts, lists and tuples of tensors and plain values, as ``state_dict()`` gives them. Or bytes:
+                then await the result, which ends when they are durable or raises ``StoreError``.
             step: 0 to 999,999,999,999; names the checkpoint.
 
         Raises:
@@ -116,6 +140,15 @@ class CheckpointManager:
             self.wait()
         except StoreError as error:
             warnings.warn(str(error), RuntimeWarning, stacklevel=2)
+        if isinstance(state, Buffer):
+            self._byte_save = ByteSave(self._byte_files, frozen(state, step), step)
+            return self._byte_save.durable()
+        self._save_dict(state, step)
+        return None
+
+    def _save_dict(self, state: dict[str, Any], step: int) -> None:
+        if self._keep_last is not None:
+            raise DistroMLError("keep_last is for saves of bytes; leave it out to save a dict.")
         if not 0 <= step < 10**12:
             raise DistroMLError(f"step {step} is not from 0 to 999,999,999,999.")
         aside = Aside()
@@ -145,18 +178,28 @@ class CheckpointManager:
         Raises:
             StoreError: the last save failed; says why, once.
         """
+        if self._byte_save is not None:
+            self._byte_save.wait()
         self._writer.wait()
         failure, self._failure = self._failure, ""
         if failure:
             raise StoreError(failure)
 
     def steps(self) -> list[int]:
-        """Steps of all whole checkpoints, oldest first."""
-        return sorted(self._manifests())
+        """Steps of all whole checkpoints, oldest first; of the saves of bytes where no dict was saved."""
+        return sorted(self._manifests() or {one.step for one in self._byte_files.saves()})
 
     def latest(self) -> int | None:
         """The newest step that can be restored; None if there is none yet."""
-        return max(self._manifests(), default=None)
+        return max(self.steps(), default=None)
+
+    def load(self, step: int | None = None) -> LoadedBytes | None:
+        """Step and verified bytes that this rank gave to ``save_async``; None if it has saved none.
+
+        Takes ``step`` and raises as ``restore`` does.
+        """
+        self.wait()
+        return self._byte_files.load(step)
 
     def restore(self, step: int | None = None) -> dict[str, Any]:
         """The state as it was given to ``save_async``, verified, with tensors on the CPU.
@@ -187,6 +230,8 @@ class CheckpointManager:
                 raise error
             warnings.warn(str(error), RuntimeWarning, stacklevel=2)
             damage = error
+        if damage is None and self._byte_files.saves():
+            raise NotFound(f"The checkpoints of '{self._name}' are bytes; read them with load().")
         raise damage or NotFound(f"There is no checkpoint of '{self._name}' yet.")
 
     def close(self) -> None:
@@ -309,9 +354,3 @@ class CheckpointManager:
         tensors = all_from_stored(blob.tensors, manifest.values.get(DTYPES_VALUE, {}))
         state: dict[str, Any] = from_plain(manifest.values[STATE_VALUE], tensors)
         return state
-
-
-def _open(place: str) -> CheckpointStore:
-    if "://" not in place:
-        return Stores(place).of(LOCAL)
-    return Stores(".").of(place)

@@ -1,0 +1,187 @@
+"""Groups of workers that others start. ``distroml.TrainingOrchestrator`` is the convenient way to use these.
+
+``worker`` is what ``register_worker`` returned. A call that waits for other ranks goes on through outages. After
+``timeout_s`` it returns ``{"done": false, "missing": [ranks]}``, and may be made again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import Any
+from urllib.parse import quote
+
+from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.transport import Json
+from distroml.errors import InvalidRequest, TooManyRequests, Unavailable
+from distroml.worker_groups import HEARTBEAT_TIMEOUT_S, Rule
+
+WAIT_TIMEOUT_S = 600.0
+POLL_S = 3.0
+"""How long a node holds one answer back; well below ``transport.IDLE_TIMEOUT_S``."""
+RETRY_PAUSE_S = 0.5
+
+
+class WorkerGroupCalls(Calls):
+    """The methods for external workers."""
+
+    async def worker_groups(self, *, project: str | None = None) -> Json:
+        """The groups of a project."""
+        return await self._transport.call("GET", "/api/worker-groups", params={"project": project})
+
+    async def worker_group(
+        self, group: str, *, project: str | None = None, rank: int | None = None
+    ) -> Json:
+        """A group with its workers and newest checkpoint, never out of date; ``rank`` leaves the other ranks out."""
+        params = {"project": project, "rank": rank, "consistency": "linearizable"}
+        return await self._transport.call("GET", _path(group), params=params)
+
+    async def remove_worker_group(
+        self, group: str, *, project: str | None = None, key: str | None = None
+    ) -> None:
+        """Forget a group in which no worker lives."""
+        params = {"project": project}
+        await self._transport.call("DELETE", _path(group), params=params, key=key or new_key())
+
+    async def register_worker(
+        self,
+        group: str,
+        worker_id: str,
+        *,
+        rank: int,
+        world_size: int,
+        project: str | None = None,
+        ip: str = "",
+        port: int = 0,
+        heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
+        session: str | None = None,
+        previous_session: str | None = None,
+    ) -> Json:
+        """Take a rank, and fence the process that held it. One that registers again names its previous session."""
+        return await self._as_worker(
+            {"project": project, "group": group, "rank": rank, "session": session or new_key()},
+            "register",
+            worker_id=worker_id,
+            world_size=world_size,
+            ip=ip,
+            port=port,
+            heartbeat_timeout_s=heartbeat_timeout_s,
+            previous_session=previous_session,
+        )
+
+    async def heartbeat(self, worker: Json) -> Json:
+        """Say once that a worker lives."""
+        return await self._as_worker(worker, "heartbeat")
+
+    async def leave_worker_group(self, worker: Json) -> Json:
+        """Say that a worker ends."""
+        return await self._as_worker(worker, "leave")
+
+    async def barrier(
+        self, worker: Json, name: str, *, round: int, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> Json:
+        """Wait for all ranks. ``round`` counts the worker's barriers and agreements since it registered, from 0."""
+        return await self._until_done(worker, "barrier", timeout_s, name=name, round=round)
+
+    async def agree(
+        self,
+        worker: Json,
+        name: str,
+        value: Any,
+        *,
+        round: int,
+        rule: Rule = "first",
+        timeout_s: float = WAIT_TIMEOUT_S,
+    ) -> Json:
+        """A barrier at which each rank proposes a value, and all are answered with the same."""
+        return await self._until_done(
+            worker, "agree", timeout_s, name=name, round=round, value=value, rule=rule
+        )
+
+    async def report_checkpoint(
+        self,
+        worker: Json,
+        step: int,
+        *,
+        path: str,
+        sha256: str,
+        size_bytes: int,
+        timeout_s: float = WAIT_TIMEOUT_S,
+    ) -> Json:
+        """Report a durable file, and wait until all ranks have and the step is committed."""
+        file = {"path": path, "sha256": sha256, "size_bytes": size_bytes}
+        return await self._until_done(worker, "checkpoint", timeout_s, step=step, **file)
+
+    async def shards(
+        self,
+        samples: int,
+        shard_size: int,
+        *,
+        rank: int = 0,
+        world_size: int = 1,
+        epoch: int = 0,
+        seed: int = 0,
+        shuffle: bool = True,
+        dataset: str = "",
+    ) -> Json:
+        """The shards of a dataset that a rank reads in an epoch, all pages in one."""
+        params: dict[str, str | int | None] = {
+            "samples": samples, "shard_size": shard_size, "rank": rank, "world_size": world_size,
+            "epoch": epoch, "seed": seed, "shuffle": str(shuffle).lower(), "dataset": dataset,
+        }  # fmt: skip
+        shards: list[Json] = []
+        while True:
+            page = await self._transport.call("GET", "/api/shards", params=params)
+            shards += page["shards"]
+            if page["next_offset"] is None:
+                return {**page, "shards": shards}
+            params["offset"] = page["next_offset"]
+
+    async def _until_done(self, worker: Json, verb: str, timeout_s: float, **fields: Any) -> Json:
+        if not timeout_s >= 0:
+            raise InvalidRequest(
+                f"timeout_s must be 0 or more, not {timeout_s}.", field="timeout_s"
+            )
+        deadline = time.monotonic() + timeout_s
+        while True:
+            wait_s = min(POLL_S, max(0.0, deadline - time.monotonic()))
+            try:
+                answer = await self._as_worker(worker, verb, wait_s=wait_s, **fields)
+            except (Unavailable, TooManyRequests):
+                if time.monotonic() >= deadline:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S)
+                continue
+            if answer["done"] or (answer["missing"] and time.monotonic() >= deadline):
+                return answer
+
+    async def _as_worker(self, worker: Json, verb: str, **fields: Any) -> Json:
+        request = {"rank": worker["rank"], "session": worker["session"], **fields}
+        try:
+            body = json.dumps(request, allow_nan=False).encode()  # msgspec would make null of NaN
+        except (TypeError, ValueError) as error:
+            raise InvalidRequest(
+                f"'{verb}' takes only what JSON can hold: {error}. Of a tensor, pass .tolist()."
+            ) from None
+        path, params = f"{_path(worker['group'])}/{verb}", {"project": worker["project"]}
+        return await self._transport.call("POST", path, params=params, body=body)
+
+
+class BlockingWorkerGroupCalls:
+    """The same for ``Client``."""
+
+    worker_groups = blocking(WorkerGroupCalls.worker_groups)
+    worker_group = blocking(WorkerGroupCalls.worker_group)
+    remove_worker_group = blocking(WorkerGroupCalls.remove_worker_group)
+    register_worker = blocking(WorkerGroupCalls.register_worker)
+    heartbeat = blocking(WorkerGroupCalls.heartbeat)
+    leave_worker_group = blocking(WorkerGroupCalls.leave_worker_group)
+    barrier = blocking(WorkerGroupCalls.barrier)
+    agree = blocking(WorkerGroupCalls.agree)
+    report_checkpoint = blocking(WorkerGroupCalls.report_checkpoint)
+    shards = blocking(WorkerGroupCalls.shards)
+
+
+def _path(group: str) -> str:
+    return f"/api/worker-groups/{quote(group, safe='')}"

@@ -1,0 +1,177 @@
+"""Who belongs to a group of workers that others start. What they do together is in ``group_rounds``."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from distroml.commands import worker_groups as c
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
+from distroml.consensus.handlers.group_rounds import arrive, holder, losses, report
+from distroml.consensus.state import ClusterState
+from distroml.worker_groups import MAX_GROUPS, MAX_RANKS, WorkerGroup, WorkerStatus
+
+
+def find_group(state: ClusterState, project: str, name: str) -> WorkerGroup:
+    """Find a group. Raises Refused where there is none."""
+    group = state.worker_groups.get(project, {}).get(name)
+    if group is None:
+        raise Refused(
+            "not-found",
+            f"There is no group of workers '{name}' in project '{project}'; "
+            "the first worker that registers makes it.",
+        )
+    return group
+
+
+def _register(state: ClusterState, context: Context, command: c.RegisterWorker) -> Change:
+    if state.project(command.project) is None:
+        raise Refused("not-found", f"There is no project '{command.project}'.")
+    if not 0 <= command.rank < command.world_size:
+        raise Refused(
+            "invalid-request",
+            f"rank must be from 0 to {command.world_size - 1} where world_size is "
+            f"{command.world_size}, not {command.rank}.",
+        )
+    group = state.worker_groups.get(command.project, {}).get(command.group)
+    if group is None:
+        group = WorkerGroup(
+            project=command.project, name=command.group, world_size=command.world_size
+        )
+    elif _is_repeated(group, command):
+        return Change(state)
+    group = _seat(_generation_for(group, command), command)
+    return _put(_with_room(state, group), context, group)
+
+
+def _is_repeated(group: WorkerGroup, command: c.RegisterWorker) -> bool:
+    """Whether this registration was applied before. Raises Refused for a process that was replaced."""
+    held = group.workers.get(command.rank)
+    if held is not None and command.worker.session in (held.session, held.replaced):
+        holder(group, command.rank, command.worker.session)
+        return True
+    if command.previous_session is not None and (held or command.world_size != group.world_size):
+        holder(group, command.rank, command.previous_session)
+    return False
+
+
+def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
+    """The group with a generation that a worker can join: one that has done nothing yet."""
+    who = f"'{command.worker.worker_id}' (rank {command.rank})"
+    if command.world_size != group.world_size:
+        reason = f"{who} changed the world size from {group.world_size} to {command.world_size}"
+        group = replace(group, world_size=command.world_size, workers={})
+    elif group.progressed:
+        how = "registered again" if command.previous_session else "was restarted"
+        reason = losses(group) or f"{who} {how}"
+    else:
+        return group
+    return replace(
+        group,
+        generation=group.generation + 1,
+        reason=reason,
+        progressed=False,
+        rounds=0,
+        last_round=None,
+        revision=group.revision + 1,
+    )
+
+
+def _seat(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
+    """Give a worker its rank. The ranks of lost members are open again, for their successors.
+
+    Arrivals are forgotten, since they may be of an earlier launch. Workers that live repeat theirs.
+    """
+    workers = {
+        rank: one if one.status is WorkerStatus.ALIVE else replace(one, generation=0)
+        for rank, one in group.workers.items()
+    }
+    replaced = workers[command.rank].session if command.rank in workers else ""
+    workers[command.rank] = replace(command.worker, generation=group.generation, replaced=replaced)
+    group = replace(group, workers=workers, open_round=None, saving=None)
+    complete = len(group.members()) == group.world_size
+    return replace(group, revision=group.revision + 1) if complete else group
+
+
+def _with_room(state: ClusterState, group: WorkerGroup) -> ClusterState:
+    """Evict idle groups that have no checkpoint, the oldest first, until ``group`` fits into its project."""
+    others = dict(state.worker_groups.get(group.project, {}))
+    others.pop(group.name, None)
+    ranks = group.world_size + sum(one.world_size for one in others.values())
+    by_age = sorted(others.values(), key=attrgetter("changed_at"))
+    evictable = (one for one in by_age if one.checkpoint is None and one.idle)
+    while len(others) >= MAX_GROUPS or ranks > MAX_RANKS:
+        oldest = next(evictable, None)
+        if oldest is None:
+            raise Refused(
+                "quota-exceeded",
+                f"Project '{group.project}' may have {MAX_GROUPS} groups of workers with {MAX_RANKS} ranks "
+                "in all. Remove those that are finished with 'distroml workers rm'.",
+            )
+        ranks -= others.pop(oldest.name).world_size
+    return _with_groups(state, group.project, others)
+
+
+def _arrive(state: ClusterState, context: Context, command: c.ArriveAtRound) -> Change:
+    return _put(state, context, arrive(find_group(state, command.project, command.group), command))
+
+
+def _report(state: ClusterState, context: Context, command: c.ReportRankFile) -> Change:
+    return _put(state, context, report(find_group(state, command.project, command.group), command))
+
+
+def _leave(state: ClusterState, context: Context, command: c.LeaveGroup) -> Change:
+    group = find_group(state, command.project, command.group)
+    holder(group, command.rank, command.session)
+    return _put(state, context, _end(group, {command.rank: command.session}, WorkerStatus.LEFT))
+
+
+def _expire(state: ClusterState, context: Context, command: c.ExpireWorkers) -> Change:
+    group = find_group(state, command.project, command.group)
+    return _put(state, context, _end(group, command.sessions, WorkerStatus.DEAD))
+
+
+def _end(group: WorkerGroup, sessions: dict[int, str], status: WorkerStatus) -> WorkerGroup:
+    ended = {
+        rank: replace(one, status=status)
+        for rank, one in group.workers.items()
+        if sessions.get(rank) == one.session and one.status is WorkerStatus.ALIVE
+    }
+    return replace(group, workers=group.workers | ended, revision=group.revision + 1)
+
+
+def _remove(state: ClusterState, context: Context, command: c.RemoveWorkerGroup) -> Change:
+    group = find_group(state, command.project, command.group)
+    if not group.idle or command.if_changed_at not in (None, group.changed_at):
+        raise Refused(
+            "conflict",
+            f"Group '{group.name}' is in use. End its workers first; "
+            f"'distroml workers show {group.name}' lists them.",
+        )
+    others = dict(state.worker_groups[group.project])
+    del others[group.name]
+    return Change(_with_groups(state, group.project, others))
+
+
+def _put(state: ClusterState, context: Context, group: WorkerGroup) -> Change:
+    changed = {group.name: replace(group, changed_at=context.at)}
+    groups = state.worker_groups.get(group.project, {}) | changed
+    return Change(_with_groups(state, group.project, groups))
+
+
+def _with_groups(state: ClusterState, project: str, groups: dict[str, WorkerGroup]) -> ClusterState:
+    every = {**state.worker_groups, project: groups}
+    if not groups:
+        del every[project]
+    return replace(state, worker_groups=every)
+
+
+HANDLERS: Handlers = {
+    c.RegisterWorker: _register,
+    c.ArriveAtRound: _arrive,
+    c.ReportRankFile: _report,
+    c.LeaveGroup: _leave,
+    c.ExpireWorkers: _expire,
+    c.RemoveWorkerGroup: _remove,
+}

@@ -1,0 +1,231 @@
+"""What external workers send, and the documents that they and their owners get. Only its worker is told a session."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from distroml.http.views import timestamp
+from distroml.runtime.data.shards import DataShard, Natural
+from distroml.worker_groups import (
+    HEARTBEAT_TIMEOUT_S,
+    MAX_STEP,
+    MAX_WORLD_SIZE,
+    Rule,
+    WorkerGroup,
+    WorkerStatus,
+)
+
+Rank = Annotated[int, Meta(ge=0, lt=MAX_WORLD_SIZE)]
+WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORLD_SIZE)]
+Session = Annotated[str, Meta(min_length=1, max_length=64)]
+Label = Annotated[str, Meta(min_length=1, max_length=128)]
+
+
+class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A process asks for a rank.
+
+    With a random `session` of its own choice the request can be repeated safely. A process that registers again
+    names its `previous_session`, and is refused if another has replaced it.
+    """
+
+    worker_id: Label
+    rank: Rank
+    world_size: WorldSize
+    ip: Annotated[str, Meta(max_length=253, description="where other workers reach it")] = ""
+    port: Annotated[int, Meta(ge=0, le=65535)] = 0
+    heartbeat_timeout_s: Annotated[float, Meta(ge=1, le=3600)] = HEARTBEAT_TIMEOUT_S
+    session: Session | None = None
+    previous_session: Session | None = None
+
+
+class WorkerRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Who asks, as its registration was answered."""
+
+    rank: Rank
+    session: Session
+
+
+class WaitingRequest(WorkerRequest, frozen=True, kw_only=True):
+    """One that is repeated until all ranks have made it."""
+
+    wait_s: Annotated[
+        float, Meta(ge=0, le=30, description="the longest time that the answer is held back")
+    ] = 5.0
+
+
+class BarrierRequest(WaitingRequest, frozen=True, kw_only=True):
+    """A rank has reached a barrier. `round` counts its barriers and agreements since it registered, from 0."""
+
+    name: Label
+    round: Natural
+
+
+class AgreementRequest(BarrierRequest, frozen=True, kw_only=True):
+    """A rank proposes a value. All get the first one proposed, a list of all by rank, or the least or greatest."""
+
+    value: Any
+    rule: Rule = "first"
+
+
+class RankFileRequest(WaitingRequest, frozen=True, kw_only=True):
+    """A rank's part of a checkpoint is durable."""
+
+    step: Annotated[int, Meta(ge=0, le=MAX_STEP)]
+    path: Annotated[str, Meta(min_length=1, max_length=512)]
+    sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    size_bytes: Natural
+
+
+class RegistrationView(Struct, frozen=True, kw_only=True):
+    """The place of a process in its group, and the step to resume from."""
+
+    project: str
+    group: str
+    rank: int
+    session: str
+    generation: int
+    checkpoint_step: int | None
+
+
+class HeartbeatView(Struct, frozen=True, kw_only=True):
+    """The worker still belongs to this generation. `lost` has the ranks that are dead or have left."""
+
+    generation: int
+    lost: list[int]
+
+
+class WaitView(Struct, frozen=True, kw_only=True):
+    """Unless it is `done`, send the same request again. `value` is what was agreed, or the rank's committed file."""
+
+    done: bool
+    missing: list[int] = []
+    value: Any = None
+
+
+class ExternalWorkerView(Struct, frozen=True, kw_only=True):
+    """The process that registered last for a rank; a `member` if that was for the current generation."""
+
+    rank: int
+    worker_id: str
+    status: WorkerStatus
+    member: bool
+    ip: str
+    port: int
+    registered_by: str
+
+
+class RankFileView(Struct, frozen=True, kw_only=True):
+    """One rank's part of a checkpoint."""
+
+    rank: int
+    path: str
+    sha256: str
+    size_bytes: int
+
+
+class GroupCheckpointView(Struct, frozen=True, kw_only=True):
+    """The newest checkpoint that all ranks have reported."""
+
+    step: int
+    world_size: int
+    files: list[RankFileView]
+
+
+class WorkerGroupRow(Struct, frozen=True, kw_only=True):
+    """A group of workers in short."""
+
+    project: str
+    name: str
+    world_size: int
+    alive: int
+    generation: int
+    checkpoint_step: int | None
+    changed_at: str
+
+
+class WorkerGroupList(Struct, frozen=True, kw_only=True):
+    """The groups of a project, by name."""
+
+    groups: list[WorkerGroupRow]
+
+
+class WorkerGroupView(WorkerGroupRow, frozen=True, kw_only=True):
+    """A group of workers: why its generation began, and where it waits for which ranks."""
+
+    reason: str
+    rounds: int
+    waiting_at: str | None
+    missing: list[int]
+    workers: list[ExternalWorkerView]
+    checkpoint: GroupCheckpointView | None
+
+
+class DataShardPage(Struct, frozen=True, kw_only=True):
+    """Some of the `total` shards of a rank, in the order in which it reads them."""
+
+    shards: list[DataShard]
+    total: int
+    next_offset: int | None
+
+
+def group_row(group: WorkerGroup) -> WorkerGroupRow:
+    """A group as it is listed."""
+    return WorkerGroupRow(
+        project=group.project,
+        name=group.name,
+        world_size=group.world_size,
+        alive=sum(one.status is WorkerStatus.ALIVE for one in group.workers.values()),
+        generation=group.generation,
+        checkpoint_step=group.checkpoint.step if group.checkpoint else None,
+        changed_at=timestamp(group.changed_at),
+    )
+
+
+def group_view(group: WorkerGroup, only_rank: int | None) -> WorkerGroupView:
+    """A group with the workers and files of all ranks, or of one."""
+    waiting_at, missing = _waiting(group)
+    workers = [
+        ExternalWorkerView(
+            rank=rank,
+            worker_id=one.worker_id,
+            status=one.status,
+            member=one.generation == group.generation,
+            ip=one.ip,
+            port=one.port,
+            registered_by=one.registered_by,
+        )
+        for rank, one in sorted(group.workers.items())
+        if only_rank in (None, rank)
+    ]
+    return WorkerGroupView(
+        **asdict(group_row(group)),
+        reason=group.reason,
+        rounds=group.rounds,
+        waiting_at=waiting_at,
+        missing=missing,
+        workers=workers,
+        checkpoint=_checkpoint(group, only_rank),
+    )
+
+
+def _waiting(group: WorkerGroup) -> tuple[str | None, list[int]]:
+    if group.open_round is not None:
+        return group.open_round.name, group.missing(group.open_round.values)
+    if group.saving is not None:
+        return f"checkpoint {group.saving.step}", group.missing(group.saving.files)
+    unregistered = group.missing(range(group.world_size))
+    return "registration" if unregistered else None, unregistered
+
+
+def _checkpoint(group: WorkerGroup, only_rank: int | None) -> GroupCheckpointView | None:
+    if (committed := group.checkpoint) is None:
+        return None
+    files = [
+        RankFileView(rank=rank, **asdict(file))
+        for rank, file in sorted(committed.files.items())
+        if only_rank in (None, rank)
+    ]
+    return GroupCheckpointView(step=committed.step, world_size=len(committed.files), files=files)

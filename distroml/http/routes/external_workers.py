@@ -1,0 +1,259 @@
+"""What a worker that others have started asks for. Every request may be repeated, at any node.
+
+None counts against ``requests_max``: waiting workers must not keep other clients out, nor other clients a heartbeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from distroml.accounts import Role
+from distroml.commands import worker_groups as c
+from distroml.consensus.handlers import group_rounds
+from distroml.consensus.handlers.change import Refused
+from distroml.consensus.handlers.worker_groups import find_group
+from distroml.errors import QuotaExceeded, TooManyRequests, Unavailable, WorkerFenced, WorkerLost
+from distroml.http import group_views as views
+from distroml.http import limits
+from distroml.http.routes.jobs import accepted
+from distroml.http.routes.worker_groups import (
+    GROUP_PATH,
+    PARAMETERS,
+    TAG,
+    InProject,
+    group_name,
+    refusals_as_errors,
+)
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.runtime.worker_groups.expiry import Heartbeat
+from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup, WorkerStatus
+
+CONFIRM_TIMEOUT_S = 2.0
+"""A node that is cut off from the leader sends workers elsewhere after this."""
+
+_Arrival = TypeVar("_Arrival", c.ArriveAtRound, c.ReportRankFile)
+
+
+async def register(
+    call: Call, project: str, body: views.RegistrationRequest
+) -> views.RegistrationView:
+    """The process that held the rank is fenced. If the group has made progress, a new generation begins."""
+    worker = ExternalWorker(
+        worker_id=body.worker_id,
+        session=body.session or secrets.token_hex(16),
+        ip=body.ip,
+        port=body.port,
+        heartbeat_timeout_s=body.heartbeat_timeout_s,
+        registered_by=call.caller.name if call.caller.subject else "",
+    )
+    command = c.RegisterWorker(
+        project=project,
+        group=group_name(call),
+        rank=body.rank,
+        world_size=body.world_size,
+        worker=worker,
+        previous_session=body.previous_session,
+    )
+    await _propose(call, command)
+    group = _group(call, project)
+    return views.RegistrationView(
+        project=project,
+        group=group.name,
+        rank=body.rank,
+        session=worker.session,
+        generation=group.generation,
+        checkpoint_step=group.checkpoint.step if group.checkpoint else None,
+    )
+
+
+async def heartbeat(call: Call, project: str, body: views.WorkerRequest) -> views.HeartbeatView:
+    """Send several within each heartbeat_timeout_s. After a 503, send it to another node."""
+    call.services.groups.heartbeat(Heartbeat(**_sender(call, project, body)))
+    await call.services.read_barrier(CONFIRM_TIMEOUT_S)
+    group = _group(call, project)
+    group_rounds.check_member(group, body.rank, body.session)
+    lost = [rank for rank, one in group.members().items() if one.status is not WorkerStatus.ALIVE]
+    return views.HeartbeatView(generation=group.generation, lost=sorted(lost))
+
+
+async def leave(call: Call, project: str, body: views.WorkerRequest) -> views.WorkerGroupRow:
+    """Ranks that wait for this one are told at once."""
+    await _propose(call, c.LeaveGroup(**_sender(call, project, body)))
+    return views.group_row(_group(call, project))
+
+
+async def meet(call: Call, project: str, body: views.BarrierRequest) -> views.WaitView:
+    """Done when all ranks have arrived; until then, repeat the request."""
+    command = c.ArriveAtRound(**_sender(call, project, body), round=body.round, name=body.name)
+    if isinstance(body, views.AgreementRequest):
+        value = msgspec.json.encode(body.value).decode()
+        command = msgspec.structs.replace(command, rule=body.rule, value=value)
+
+    def view(group: WorkerGroup) -> views.WaitView:
+        if group.last_round is not None and group.rounds > body.round:
+            return views.WaitView(done=True, value=msgspec.Raw(group.last_round.result))
+        arrived = group.open_round.values if group.open_round else ()
+        return views.WaitView(done=False, missing=group.missing({*arrived, body.rank}))
+
+    return await _arrive_and_wait(call, command, group_rounds.arrive, view, body.wait_s)
+
+
+async def report_file(call: Call, project: str, body: views.RankFileRequest) -> views.WaitView:
+    """Done when all ranks have reported this step, which commits it; until then, repeat the request."""
+    file = RankFile(path=body.path, sha256=body.sha256, size_bytes=body.size_bytes)
+    command = c.ReportRankFile(**_sender(call, project, body), step=body.step, file=file)
+
+    def view(group: WorkerGroup) -> views.WaitView:
+        if group.checkpoint is not None and group.checkpoint.step == body.step:
+            return views.WaitView(done=True, value=group.checkpoint.files[body.rank])
+        arrived = group.saving.files if group.saving else ()
+        return views.WaitView(done=False, missing=group.missing({*arrived, body.rank}))
+
+    return await _arrive_and_wait(call, command, group_rounds.report, view, body.wait_s)
+
+
+async def _arrive_and_wait(
+    call: Call,
+    command: _Arrival,
+    record: Callable[[WorkerGroup, _Arrival], WorkerGroup],
+    view: Callable[[WorkerGroup], views.WaitView],
+    wait_s: float,
+) -> views.WaitView:
+    """Put an arrival into the log unless it is there, and wait once for news.
+
+    Nothing is proposed after the wait: only another request shows that the worker still lives.
+    """
+
+    def is_news() -> bool:
+        group = _group(call, command.project)
+        return record(group, command) is not group
+
+    with call.services.groups.gate.enter():
+        news = False
+        with contextlib.suppress(Refused):  # this node may be behind
+            news = is_news()
+        if not news:
+            await call.services.read_barrier(CONFIRM_TIMEOUT_S)
+        if is_news():
+            await _propose(call, command)
+        group = _group(call, command.project)
+        if not is_news() and not view(group).done:
+            await call.services.groups.wait(group, call.closing, wait_s)
+    if call.closing.is_set():
+        raise Unavailable("This node no longer serves the request; send it to another node.")
+    group = _group(call, command.project)
+    record(group, command)  # raises if the news is a lost worker
+    return view(group)
+
+
+async def _propose(call: Call, command: c.WorkerGroupCommand) -> None:
+    slots, timeout_s = call.services.groups.proposals, call.settings.write_timeout_s
+    try:
+        async with asyncio.timeout(timeout_s):
+            await slots.acquire()
+    except TimeoutError:
+        raise Unavailable("Too many workers wait for the log here; try again.") from None
+    try:
+        accepted(await call.services.propose(command, timeout_s))
+    finally:
+        slots.release()
+
+
+def _group(call: Call, project: str) -> WorkerGroup:
+    return find_group(call.services.state(), project, group_name(call))
+
+
+def _sender(call: Call, project: str, body: views.WorkerRequest) -> dict[str, Any]:
+    return {
+        "project": project,
+        "group": group_name(call),
+        "rank": body.rank,
+        "session": body.session,
+    }
+
+
+def _route(
+    verb: str,
+    name: str,
+    summary: str,
+    serve: Callable[[Call, str, Any], Awaitable[msgspec.Struct]],
+    body: type[msgspec.Struct],
+    answer: type[msgspec.Struct],
+) -> Route:
+    async def handler(call: Call, query: InProject) -> web.StreamResponse:
+        project = project_of(call, Role.SUBMIT, query.project)
+        request = await limits.read_json(call.request, call.settings, body)
+        with refusals_as_errors():
+            return json_response(await serve(call, project, request))
+
+    handler.__doc__ = serve.__doc__
+    return Route(
+        method="POST",
+        path=f"{GROUP_PATH}/{verb}",
+        parameters=PARAMETERS,
+        name=name,
+        summary=summary,
+        tag=TAG,
+        access=Access.SUBMIT,
+        handler=handler,
+        query=InProject,
+        body=body,
+        answers=(Answer(200, "", answer),),
+        errors=(WorkerFenced, WorkerLost, QuotaExceeded, TooManyRequests),
+        proposes=True,
+        gated=False,
+    )
+
+
+ROUTES = (
+    _route(
+        "register",
+        "registerWorker",
+        "Take a rank in a group of workers",
+        register,
+        views.RegistrationRequest,
+        views.RegistrationView,
+    ),
+    _route(
+        "heartbeat",
+        "sendHeartbeat",
+        "Say that a worker lives",
+        heartbeat,
+        views.WorkerRequest,
+        views.HeartbeatView,
+    ),
+    _route(
+        "barrier", "waitAtBarrier", "Wait for all ranks", meet, views.BarrierRequest, views.WaitView
+    ),
+    _route(
+        "agree",
+        "agreeOnValue",
+        "Agree with all ranks on a value",
+        meet,
+        views.AgreementRequest,
+        views.WaitView,
+    ),
+    _route(
+        "checkpoint",
+        "reportCheckpoint",
+        "Report a rank's durable file, and wait for the commit",
+        report_file,
+        views.RankFileRequest,
+        views.WaitView,
+    ),
+    _route(
+        "leave",
+        "leaveWorkerGroup",
+        "Say that a worker ends",
+        leave,
+        views.WorkerRequest,
+        views.WorkerGroupRow,
+    ),
+)

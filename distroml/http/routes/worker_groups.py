@@ -1,0 +1,180 @@
+"""Groups of workers that others start, as their owners see them, and the shards of a dataset."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.accounts import Role
+from distroml.commands.worker_groups import RemoveWorkerGroup
+from distroml.consensus.handlers.change import Refused
+from distroml.consensus.handlers.worker_groups import find_group
+from distroml.errors import InvalidRequest, NotFound
+from distroml.http import group_views as views
+from distroml.http import limits
+from distroml.http.limits import Query, Read
+from distroml.http.problems import from_outcome
+from distroml.http.routes.jobs import accepted, replayed
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.runtime.data.shards import Count, Natural, Sharding
+from distroml.worker_groups import NAME_PATTERN, NAME_RULE
+
+TAG = "external workers"
+GROUP_PATH = "/api/worker-groups/{group}"
+PARAMETERS = {"group": Annotated[str, Meta(pattern=NAME_PATTERN)]}
+SHARDS_PER_PAGE = 1000
+
+_Project = Annotated[str, Meta(max_length=63, description="default: as for a job that names none")]
+
+
+class InProject(Query, frozen=True, kw_only=True):
+    """Query of a write to a group."""
+
+    project: _Project | None = None
+
+
+class GroupsQuery(Read, frozen=True, kw_only=True):
+    """Query of the list of groups."""
+
+    project: _Project | None = None
+
+
+class GroupQuery(GroupsQuery, frozen=True, kw_only=True):
+    """Query of one group."""
+
+    rank: Annotated[int, Meta(ge=0, description="only this rank's worker and file")] | None = None
+
+
+class ShardsQuery(Read, frozen=True, kw_only=True):
+    """A ``Sharding``, and whose shards are wanted."""
+
+    samples: Count
+    shard_size: Count
+    epoch: Natural = 0
+    seed: Natural = 0
+    shuffle: bool = True
+    dataset: Annotated[str, Meta(description="each name has an order of its own")] = ""
+    rank: views.Rank = 0
+    world_size: views.WorldSize = 1
+    offset: Natural = 0
+
+
+def group_name(call: Call) -> str:
+    """The ``{group}`` of the path. Raises InvalidRequest if no group could have that name."""
+    name = call.request.match_info["group"]
+    if not re.match(NAME_PATTERN, name):
+        raise InvalidRequest(f"The name of a group must be {NAME_RULE}.", field="group")
+    return name
+
+
+@contextmanager
+def refusals_as_errors() -> Iterator[None]:
+    """Answer what a rule of the state machine refuses here as if the log had refused it."""
+    try:
+        yield
+    except Refused as refusal:
+        raise from_outcome(refusal.slug, refusal.detail) from None
+
+
+async def list_groups(call: Call, query: GroupsQuery) -> web.StreamResponse:
+    """The groups of one project."""
+    groups = call.services.state().worker_groups.get(project_of(call, Role.READ, query.project), {})
+    rows = [views.group_row(groups[name]) for name in sorted(groups)]
+    return json_response(views.WorkerGroupList(groups=rows))
+
+
+async def get_group(call: Call, query: GroupQuery) -> web.StreamResponse:
+    """To resume from its checkpoint, read it with consistency=linearizable."""
+    project = project_of(call, Role.READ, query.project)
+    with refusals_as_errors():
+        group = find_group(call.services.state(), project, group_name(call))
+    return json_response(views.group_view(group, query.rank))
+
+
+async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
+    """Forget a group in which no worker lives, and which checkpoint it has committed. Its files stay."""
+    await limits.read_nothing(call.request, call.settings)
+    project, name = project_of(call, Role.SUBMIT, query.project), group_name(call)
+    command = RemoveWorkerGroup(
+        project=project,
+        group=name,
+        key=limits.idempotency_key(call.request),
+        request_sha256=hashlib.sha256(f"DELETE {call.request.path} {project}".encode()).hexdigest(),
+    )
+    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    return web.Response(status=204, headers=replayed(outcome))
+
+
+async def get_shards(call: Call, query: ShardsQuery) -> web.StreamResponse:
+    """The answer depends on the query alone. Over all ranks, each sample is in exactly one shard."""
+    if query.rank >= query.world_size:
+        raise InvalidRequest(
+            f"rank must be below world_size ({query.world_size}), not {query.rank}.", field="rank"
+        )
+    sharding = Sharding(**{name: getattr(query, name) for name in Sharding.__struct_fields__})
+    positions = sharding.positions(query.rank, query.world_size)
+    end = query.offset + SHARDS_PER_PAGE
+    page = views.DataShardPage(
+        shards=sharding.at(positions[query.offset : end]),
+        total=len(positions),
+        next_offset=end if end < len(positions) else None,
+    )
+    return json_response(page)
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/worker-groups",
+        name="listWorkerGroups",
+        summary="List the groups of workers that others start",
+        tag=TAG,
+        access=Access.READ,
+        handler=list_groups,
+        query=GroupsQuery,
+        answers=(Answer(200, "The groups", views.WorkerGroupList),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="GET",
+        path=GROUP_PATH,
+        parameters=PARAMETERS,
+        name="getWorkerGroup",
+        summary="A group's workers, what they wait for, and its newest checkpoint",
+        tag=TAG,
+        access=Access.READ,
+        handler=get_group,
+        query=GroupQuery,
+        answers=(Answer(200, "The group", views.WorkerGroupView),),
+    ),
+    Route(
+        method="DELETE",
+        path=GROUP_PATH,
+        parameters=PARAMETERS,
+        name="removeWorkerGroup",
+        summary="Forget a group of workers",
+        tag=TAG,
+        access=Access.SUBMIT,
+        handler=remove_group,
+        query=InProject,
+        answers=(Answer(204, "It is forgotten"),),
+        write=True,
+    ),
+    Route(
+        method="GET",
+        path="/api/shards",
+        name="getShards",
+        summary="The shards of a dataset that a rank reads in an epoch",
+        tag=TAG,
+        access=Access.READ,
+        handler=get_shards,
+        query=ShardsQuery,
+        answers=(Answer(200, "A page of shards", views.DataShardPage),),
+    ),
+)
