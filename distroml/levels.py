@@ -42,6 +42,13 @@ COMMANDS: Final[dict[str, int]] = {
     "LimitRun": 2,
     "StopRecovering": 2,
     "CommitFolder": 4,
+    "AllowWebhooks": 5,
+    "AddWebhook": 5,
+    "RemoveWebhook": 5,
+    "PingWebhook": 5,
+    "SetWebhookSecret": 5,
+    "BeginDelivery": 5,
+    "EndDelivery": 5,
     "LabelJob": 5,
     "PurgeJobs": 5,
 }
@@ -91,6 +98,8 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.tags": 5,
     "JobSpec.notes": 5,
     "JobSpec.group": 5,
+    "JobSpec.webhook": 5,
+    "ClusterState.notifications": 5,
     "JobSpec.params": 5,
     "Outcome.job_ids": 5,
 }

@@ -30,6 +30,7 @@ from distroml.spec_errors import (
     wrong_syntax,
 )
 from distroml.text.values import make_whole
+from distroml.webhooks import WebhookUrl
 
 MAX_WORKERS = 1024
 MAX_OPTIONS = 32
@@ -469,6 +470,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     notes: Notes = ""
     group: Group = ""
     params: Params = {}
+    webhook: WebhookUrl | None = None
 
     @property
     def saves(self) -> bool:

@@ -70,6 +70,7 @@ _COMMANDS = {
     "jobs:stop": "End an active job after a final checkpoint.",
     "jobs:cancel": "End an active job now.",
     "jobs:rm": "Forget a finished job.",
+    "webhooks:webhook": "Have other programs told when jobs end or recover.",
     "cluster:nodes": "List the nodes and what each offers.",
     "cluster:cluster": "Show the leader, the nodes and how much is in use.",
     "cluster:leader": "Show the leader, or hand leadership to another node.",
@@ -78,7 +79,7 @@ _COMMANDS = {
     "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
     "certs:certs": "Make and show a cluster's certificates and keys.",
 }
-_WITH_COMMANDS = frozenset({"checkpoints:checkpoint", "certs:certs"})
+_WITH_COMMANDS = frozenset({"checkpoints:checkpoint", "webhooks:webhook", "certs:certs"})
 """Commands with subcommands: the library lets only their own module set more than name and help."""
 for _place, (_target, _help) in enumerate(_COMMANDS.items()):
     app.command(

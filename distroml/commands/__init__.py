@@ -46,6 +46,7 @@ from distroml.commands.jobs import (
     StopRecovering,
     SubmitJob,
 )
+from distroml.commands.webhooks import WebhookCommand
 
 __all__ = [
     "MAX_ENTRY_BYTES",
@@ -91,7 +92,12 @@ MAX_ENTRY_BYTES = 32 * 1024
 
 
 AnyCommand = (
-    ClusterCommand | JobCommand | GenerationCommand | CheckpointCommand | HousekeepingCommand
+    ClusterCommand
+    | JobCommand
+    | GenerationCommand
+    | CheckpointCommand
+    | WebhookCommand
+    | HousekeepingCommand
 )
 
 

@@ -24,6 +24,7 @@ from distroml.consensus.handlers import (
     housekeeping,
     jobs,
     nodes,
+    webhooks,
 )
 from distroml.consensus.handlers.change import Context, Handlers, Refused
 from distroml.consensus.state import (
@@ -82,7 +83,8 @@ def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
     except Refused as refusal:
         return Applied(_count(state, refusal.slug), Outcome(index, refusal.slug, refusal.detail))
     outcome = Outcome(index, job_id=change.job_id, job_ids=change.job_ids)
-    return Applied(_keep_key(change.state, command, outcome), outcome, change.events)
+    changed = webhooks.announced(state, context, change)
+    return Applied(_keep_key(changed, command, outcome), outcome, change.events)
 
 
 # --- remembering what was done ---------------------------------------------------------------------------------
@@ -138,5 +140,6 @@ _HANDLERS: Final[Handlers] = {
     **generations.HANDLERS,
     **checkpoints.HANDLERS,
     **folders.HANDLERS,
+    **webhooks.HANDLERS,
     **housekeeping.HANDLERS,
 }

@@ -19,6 +19,7 @@ from distroml.commands import Outcome
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
 from distroml.projects import DEFAULT_PROJECT, Project
+from distroml.webhooks import Notifications
 
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
@@ -72,6 +73,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """The default project is here only once it was changed; ``project`` finds it always."""
     start_debts: dict[str, float] = {}
     """By project: slots per weight that it was given lately. Among equal shares the lowest debt starts first."""
+    notifications: Notifications = Notifications()
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

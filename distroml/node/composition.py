@@ -62,6 +62,7 @@ from distroml.runtime.coordinator.worker_versions import must_reserve
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
 
 CONFIRM_TIMEOUT_S = 5.0
@@ -247,6 +248,12 @@ class Node:
             confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
             grace_s=settings.orphan_grace_s,
         )
+        self.notifier = Notifier(
+            state=lambda: self.replica.state,
+            leads=lambda: self.raft.is_leader and self.registration.done,
+            propose=self.proposer.propose,
+            clock=clock.now,
+        )
         self.comparison = Comparison()
         self._digesting: asyncio.Task[None] | None = None
         self.stopping = False
@@ -272,6 +279,7 @@ class Node:
                 reporter=self.reporter,
                 barriers=self.barriers,
                 comparison=self.comparison,
+                notifier=self.notifier,
             )
         )
         self.http = HttpServer(self.services)
@@ -357,6 +365,8 @@ class Node:
         stack.callback(self.files.close)
         self.collector.start()
         stack.push_async_callback(self.collector.stop)
+        self.notifier.start()
+        stack.push_async_callback(self.notifier.stop)
         converge = asyncio.create_task(self._converge(), name="converge")
         stack.callback(converge.cancel)
         _log.info(
@@ -374,6 +384,7 @@ class Node:
             self.doors.task,
             self.coordinator.task,
             self.collector.task,
+            self.notifier.task,
             self.copies.upkeep.task,
             self.blobs.upkeep.task,
             *self.blobs.collector.tasks,

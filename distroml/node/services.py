@@ -41,6 +41,7 @@ from distroml.runtime.coordinator.loop import Coordinator
 from distroml.runtime.coordinator.observations import Observations, ObservedNode
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
 
 
@@ -68,6 +69,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     reporter: Reporter
     barriers: BarrierWire
     comparison: Comparison
+    notifier: Notifier
 
 
 class NodeServices:
@@ -241,6 +243,12 @@ class NodeServices:
                 "Records of history exchanged with other nodes.",
                 dataclasses.asdict(parts.replicator.counts),
             ),
+            (
+                "webhook_attempts_total",
+                "result",
+                "Notifications that this node tried to deliver.",
+                parts.notifier.counts,
+            ),
         )
         for name, label, about, values in labelled:
             for key, value in dict(values).items():
@@ -254,6 +262,11 @@ class NodeServices:
             "checkpoint_files_lost",
             parts.copies.upkeep.lost,
             "Files of committed checkpoints that no node had when the leader looked last.",
+        )
+        yield _counter(
+            "webhooks_pending",
+            sum(len(one.pending) for one in parts.replica.state.notifications.outboxes.values()),
+            "Notifications that are not delivered yet.",
         )
         yield from _blob_counters(parts.blobs)
         yield _counter(

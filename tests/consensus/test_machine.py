@@ -41,6 +41,7 @@ from tests.builders import (
     submit,
 )
 from tests.consensus.test_folders import commit_folder
+from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
 
 _LOUD = Cause(
     kind=FailureKind.ERROR,
@@ -871,6 +872,7 @@ _STATUSES = st.sampled_from(list(JobStatus))
 _GENERATION = st.integers(1, 3)
 _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
+    WEBHOOK_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
         lambda j, lenient: c.CancelJob(job_id=j, reason="r", if_active=lenient), _JOB, st.booleans()

@@ -1,0 +1,90 @@
+"""The clients' methods for webhooks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import quote
+
+import msgspec
+
+from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.transport import Json
+
+_PATH = "/api/webhooks"
+
+
+class WebhookCalls(Calls):
+    """Webhooks, their notifications, and where these may go."""
+
+    async def add_webhook(
+        self,
+        url: str,
+        *,
+        project: str | None = None,
+        job_id: str | None = None,
+        events: Sequence[str] = (),
+        key: str | None = None,
+    ) -> Json:
+        """Have ``url`` told about one job, or about all jobs of a project; of all events unless some are named."""
+        wish = {
+            "url": url,
+            "project": project,
+            "job_id": job_id,
+            **({"events": events} if events else {}),
+        }
+        return await self._transport.call(
+            "POST", _PATH, body=msgspec.json.encode(wish), key=key or new_key()
+        )
+
+    async def webhooks(self, *, project: str | None = None) -> Json:
+        """``{"webhooks": [...]}``."""
+        return await self._transport.call("GET", _PATH, params={"project": project})
+
+    async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> Json:
+        """Remove a webhook with what is pending for it."""
+        path = f"{_PATH}/{quote(webhook_id, safe='')}"
+        return await self._transport.call("DELETE", path, key=key or new_key())
+
+    async def test_webhook(self, webhook_id: str) -> Json:
+        """Queue a test notification; ``deliveries`` tells what came of it."""
+        path = f"{_PATH}/{quote(webhook_id, safe='')}/test"
+        return await self._transport.call("POST", path, key=new_key())
+
+    async def deliveries(
+        self,
+        *,
+        project: str | None = None,
+        job_id: str | None = None,
+        webhook_id: str | None = None,
+        limit: int | None = None,
+    ) -> Json:
+        """Notifications, the newest first: ``{"deliveries": [...]}``."""
+        params = {"project": project, "job_id": job_id, "webhook_id": webhook_id, "limit": limit}
+        return await self._transport.call("GET", f"{_PATH}/deliveries", params=params)
+
+    async def webhook_secret(self, *, project: str | None = None, rotate: bool = False) -> Json:
+        """The secret that signs a project's notifications; with ``rotate`` a new one."""
+        body = msgspec.json.encode({"project": project, "rotate": rotate})
+        return await self._transport.call("POST", f"{_PATH}/secret", body=body, key=new_key())
+
+    async def allowed_destinations(self) -> Json:
+        """Where notifications may go: ``{"allowed": [...]}``."""
+        return await self._transport.call("GET", f"{_PATH}/allowed")
+
+    async def allow_destinations(self, *destinations: str, undo: bool = False) -> Json:
+        """Let notifications go to these names, addresses or networks; with ``undo`` no longer."""
+        body = msgspec.json.encode({"remove" if undo else "add": destinations})
+        return await self._transport.call("PATCH", f"{_PATH}/allowed", body=body, key=new_key())
+
+
+class BlockingWebhookCalls:
+    """The same for ``Client``."""
+
+    add_webhook = blocking(WebhookCalls.add_webhook)
+    webhooks = blocking(WebhookCalls.webhooks)
+    remove_webhook = blocking(WebhookCalls.remove_webhook)
+    test_webhook = blocking(WebhookCalls.test_webhook)
+    deliveries = blocking(WebhookCalls.deliveries)
+    webhook_secret = blocking(WebhookCalls.webhook_secret)
+    allowed_destinations = blocking(WebhookCalls.allowed_destinations)
+    allow_destinations = blocking(WebhookCalls.allow_destinations)

@@ -1,0 +1,276 @@
+"""Webhooks are added and removed, and notifications are queued, attempted and ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.commands import webhooks as c
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, find_job
+from distroml.consensus.state import ClusterState
+from distroml.model import Job, JobStatus
+from distroml.webhooks import (
+    LEASE_S,
+    MAX_ATTEMPTS,
+    RETRY_AFTER_S,
+    TEST_EVENT,
+    Delivery,
+    DeliveryStatus,
+    JobNews,
+    Occasion,
+    Outbox,
+    Webhook,
+    ping_id_at,
+    webhook_id_at,
+)
+
+MAX_ALLOWED = 256
+MAX_WEBHOOKS = 100
+"""Of one project, as are the next two limits: no project can crowd out another."""
+MAX_PENDING = 2000
+MAX_ENDED = 100
+MAX_METRICS = 16
+MAX_REASON_CHARACTERS = 500
+
+_ENDS: Final = {
+    JobStatus.COMPLETED: Occasion.COMPLETED,
+    JobStatus.FAILED: Occasion.FAILED,
+    JobStatus.CANCELLED: Occasion.CANCELLED,
+}
+
+
+# --- what other commands cause -----------------------------------------------------------------------------------
+
+
+def announced(before: ClusterState, context: Context, change: Change) -> ClusterState:
+    """The state after a change, with the notifications that it gives cause for."""
+    state = change.state
+    for job_id in dict.fromkeys(event.job_id for event in change.events if event.job_id):
+        earlier, job = before.jobs.get(job_id), state.jobs.get(job_id)
+        if earlier and job and (occasion := _occasion(earlier, job)):
+            state = _announce(state, context, job, occasion)
+    return state
+
+
+def without_webhooks_of(state: ClusterState, project: str) -> ClusterState:
+    """The state without anything that a later project of that name could inherit."""
+    outboxes = {name: one for name, one in state.notifications.outboxes.items() if name != project}
+    return replace(state, notifications=replace(state.notifications, outboxes=outboxes))
+
+
+def _occasion(earlier: Job, job: Job) -> Occasion | None:
+    if job.terminal:
+        return None if earlier.terminal else _ENDS[job.status]
+    return Occasion.RECOVERED if _is_unrecovered(earlier) and not _is_unrecovered(job) else None
+
+
+def _is_unrecovered(job: Job) -> bool:
+    return bool(job.incidents) and job.incidents[-1].recovered_at is None
+
+
+def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasion) -> ClusterState:
+    outbox = state.notifications.of(job.project)
+    if not outbox.webhooks and job.spec.webhook is None:
+        return state
+    # By URL, so that a receiver which is named twice is told once.
+    receivers: dict[str, str | None] = {
+        one.url: webhook_id
+        for webhook_id, one in outbox.webhooks.items()
+        if occasion in one.events and one.job_id in (None, job.job_id)
+    }
+    if job.spec.webhook is not None:
+        receivers[job.spec.webhook] = None
+    news = _news(job)
+    outbox = _queued(
+        outbox,
+        (
+            Delivery(
+                delivery_id=f"{job.job_id}-{context.index}-{number}",
+                webhook_id=webhook_id,
+                url=url,
+                event=occasion.value,
+                job=news,
+                created_at=context.at,
+                due_at=0.0,
+            )
+            for number, (url, webhook_id) in enumerate(receivers.items())
+        ),
+    )
+    if job.terminal:
+        left = {key: one for key, one in outbox.webhooks.items() if one.job_id != job.job_id}
+        outbox = replace(outbox, webhooks=left)
+    return _with(state, job.project, outbox).state
+
+
+def _news(job: Job) -> JobNews:
+    if job.terminal:
+        reason, step = job.reason, job.result.step if job.result else None
+    else:
+        reason, step = job.incidents[-1].reason, job.incidents[-1].resume_step
+    return JobNews(
+        job_id=job.job_id,
+        run_id=job.run_id,
+        name=job.name,
+        project=job.project,
+        status=job.status.value,
+        outcome=job.outcome,
+        reason=reason[:MAX_REASON_CHARACTERS],
+        step=step,
+        restarts=job.restarts,
+        metrics=dict(islice(job.result.metrics.items(), MAX_METRICS)) if job.result else {},
+    )
+
+
+# --- what clients ask for ----------------------------------------------------------------------------------------
+
+
+def _allow(state: ClusterState, context: Context, command: c.AllowWebhooks) -> Change:
+    now = state.notifications.allowed
+    if unknown := [one for one in command.remove if one not in now]:
+        raise Refused(
+            "conflict",
+            f"'{unknown[0]}' is not on the list of allowed destinations, which has: {', '.join(now) or 'nothing'}.",
+        )
+    allowed = tuple(sorted({*now, *command.add} - {*command.remove}))
+    if len(allowed) > MAX_ALLOWED:
+        raise Refused(
+            "conflict",
+            f"At most {MAX_ALLOWED} destinations can be allowed; use networks or '*.domain'.",
+        )
+    return Change(replace(state, notifications=replace(state.notifications, allowed=allowed)))
+
+
+def _add(state: ClusterState, context: Context, command: c.AddWebhook) -> Change:
+    outbox = _outbox(state, command.project)
+    if command.webhook.job_id is not None:
+        job = find_job(state, command.webhook.job_id)
+        if job.terminal:
+            raise Refused(
+                "conflict", f"Job '{job.job_id}' is {job.status}; nothing more will happen to it."
+            )
+    if len(outbox.webhooks) >= MAX_WEBHOOKS:
+        raise Refused(
+            "conflict",
+            f"Project '{command.project}' has {MAX_WEBHOOKS} webhooks, which is the limit. Remove one, or name the "
+            "receiver in the field 'webhook' of a job's specification.",
+        )
+    webhooks = {**outbox.webhooks, webhook_id_at(context.index): command.webhook}
+    return _with(state, command.project, replace(outbox, webhooks=webhooks))
+
+
+def _remove(state: ClusterState, context: Context, command: c.RemoveWebhook) -> Change:
+    outbox, gone = state.notifications.of(command.project), command.webhook_id
+    _webhook(outbox, gone)
+    unsent = [one for one in outbox.pending.values() if one.webhook_id == gone]
+    outbox = _ended(outbox, unsent, DeliveryStatus.FAILED, "its webhook was removed")
+    left = {key: one for key, one in outbox.webhooks.items() if key != gone}
+    return _with(state, command.project, replace(outbox, webhooks=left))
+
+
+def _ping(state: ClusterState, context: Context, command: c.PingWebhook) -> Change:
+    outbox = state.notifications.of(command.project)
+    delivery = Delivery(
+        delivery_id=ping_id_at(context.index),
+        webhook_id=command.webhook_id,
+        url=_webhook(outbox, command.webhook_id).url,
+        event=TEST_EVENT,
+        job=None,
+        created_at=context.at,
+        due_at=0.0,
+    )
+    return _with(state, command.project, _queued(outbox, [delivery]))
+
+
+def _set_secret(state: ClusterState, context: Context, command: c.SetWebhookSecret) -> Change:
+    outbox = _outbox(state, command.project)
+    if outbox.secret and not command.rotate:
+        return Change(state)
+    outbox = replace(outbox, secret=command.secret, old_secret=outbox.secret, rotated_at=context.at)
+    return _with(state, command.project, outbox)
+
+
+# --- what the sender reports -------------------------------------------------------------------------------------
+
+
+def _begin(state: ClusterState, context: Context, command: c.BeginDelivery) -> Change:
+    outbox = _outbox(state, command.project)
+    delivery = outbox.pending.get(command.delivery_id)
+    if delivery is None or delivery.attempts + 1 != command.attempt:
+        raise Refused("conflict", f"attempt {command.attempt} of '{command.delivery_id}' is taken")
+    begun = replace(delivery, attempts=command.attempt, due_at=context.at + LEASE_S)
+    return _with(state, command.project, _queued(outbox, [begun]))
+
+
+def _end(state: ClusterState, context: Context, command: c.EndDelivery) -> Change:
+    outbox, status = _outbox(state, command.project), command.status
+    delivery = outbox.pending.get(command.delivery_id)
+    # That it has arrived stays true, however late that is reported.
+    if delivery is None or (
+        delivery.attempts != command.attempt and status is not DeliveryStatus.DELIVERED
+    ):
+        raise Refused("conflict", f"attempt {command.attempt} of '{command.delivery_id}' is over")
+    if status is DeliveryStatus.PENDING and (
+        delivery.attempts >= MAX_ATTEMPTS or delivery.event == TEST_EVENT
+    ):
+        status = DeliveryStatus.FAILED
+    if status is not DeliveryStatus.PENDING:
+        return _with(state, command.project, _ended(outbox, [delivery], status, command.result))
+    pause_s = max(
+        RETRY_AFTER_S[delivery.attempts - 1], min(command.retry_after_s, RETRY_AFTER_S[-1])
+    )
+    again = replace(delivery, due_at=context.at + pause_s, result=command.result)
+    return _with(state, command.project, _queued(outbox, [again]))
+
+
+# --- shared ------------------------------------------------------------------------------------------------------
+
+
+def _outbox(state: ClusterState, project: str) -> Outbox:
+    if state.project(project) is None:
+        raise Refused("not-found", f"There is no project '{project}'.")
+    return state.notifications.of(project)
+
+
+def _webhook(outbox: Outbox, webhook_id: str) -> Webhook:
+    if webhook_id not in outbox.webhooks:
+        raise Refused(
+            "not-found", f"There is no webhook '{webhook_id}'; 'distroml webhook ls' lists them."
+        )
+    return outbox.webhooks[webhook_id]
+
+
+def _queued(outbox: Outbox, deliveries: Iterable[Delivery]) -> Outbox:
+    """The outbox with new or changed deliveries. Where they are too many, the oldest are given up."""
+    pending = outbox.pending | {one.delivery_id: one for one in deliveries}
+    oldest = list(islice(pending.values(), max(0, len(pending) - MAX_PENDING)))
+    result = f"given up for newer ones: {MAX_PENDING} were waiting"
+    return _ended(replace(outbox, pending=pending), oldest, DeliveryStatus.FAILED, result)
+
+
+def _ended(
+    outbox: Outbox, deliveries: list[Delivery], status: DeliveryStatus, result: str
+) -> Outbox:
+    pending = outbox.pending.copy()
+    ended = [
+        replace(pending.pop(one.delivery_id), status=status, result=result) for one in deliveries
+    ]
+    return replace(outbox, pending=pending, ended=(*outbox.ended, *ended)[-MAX_ENDED:])
+
+
+def _with(state: ClusterState, project: str, outbox: Outbox) -> Change:
+    outboxes = {**state.notifications.outboxes, project: outbox}
+    return Change(replace(state, notifications=replace(state.notifications, outboxes=outboxes)))
+
+
+HANDLERS: Final[Handlers] = {
+    c.AllowWebhooks: _allow,
+    c.AddWebhook: _add,
+    c.RemoveWebhook: _remove,
+    c.PingWebhook: _ping,
+    c.SetWebhookSecret: _set_secret,
+    c.BeginDelivery: _begin,
+    c.EndDelivery: _end,
+}
