@@ -46,6 +46,8 @@ from distroml.commands.jobs import (
     StopRecovering,
     SubmitJob,
 )
+from distroml.commands.pausing import PausingCommand
+from distroml.commands.projects import ProjectCommand
 from distroml.commands.webhooks import WebhookCommand
 
 __all__ = [
@@ -96,6 +98,8 @@ AnyCommand = (
     | JobCommand
     | GenerationCommand
     | CheckpointCommand
+    | ProjectCommand
+    | PausingCommand
     | WebhookCommand
     | HousekeepingCommand
 )

@@ -24,6 +24,8 @@ from distroml.consensus.handlers import (
     housekeeping,
     jobs,
     nodes,
+    pausing,
+    projects,
     webhooks,
 )
 from distroml.consensus.handlers.change import Context, Handlers, Refused
@@ -140,6 +142,8 @@ _HANDLERS: Final[Handlers] = {
     **generations.HANDLERS,
     **checkpoints.HANDLERS,
     **folders.HANDLERS,
+    **projects.HANDLERS,
+    **pausing.HANDLERS,
     **webhooks.HANDLERS,
     **housekeeping.HANDLERS,
 }
