@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml import levels
+from distroml.commands.accounts import AccountCommand
 from distroml.commands.base import Command, Requested, Write
 from distroml.commands.checkpoints import (
     AbandonCheckpoint,
@@ -98,6 +99,7 @@ AnyCommand = (
     | JobCommand
     | GenerationCommand
     | CheckpointCommand
+    | AccountCommand
     | ProjectCommand
     | PausingCommand
     | WebhookCommand

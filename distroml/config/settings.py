@@ -274,6 +274,19 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="certificates of the provider's authority, PEM (default: those of the system)"
         ),
     ] = ""
+    auth: Annotated[
+        bool,
+        Meta(
+            description="ask for tokens, from now on at all nodes of the cluster; one node writes the first admin "
+            "token to the file admin-token in its --data-dir"
+        ),
+    ] = False
+    admin_token_file: Annotated[
+        str,
+        Meta(
+            description="as --auth, with the token in this file as an admin; see 'distroml token generate'"
+        ),
+    ] = ""
     insecure: Annotated[
         bool,
         Meta(

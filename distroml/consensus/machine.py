@@ -17,6 +17,7 @@ from distroml import commands as c
 from distroml import levels
 from distroml.commands import Entry, Outcome
 from distroml.consensus.handlers import (
+    accounts,
     checkpoints,
     cluster,
     folders,
@@ -28,6 +29,7 @@ from distroml.consensus.handlers import (
     projects,
     webhooks,
 )
+from distroml.consensus.handlers.auditing import audited
 from distroml.consensus.handlers.change import Context, Handlers, Refused
 from distroml.consensus.state import (
     MAX_KEYS,
@@ -69,13 +71,15 @@ def apply_entry(state: ClusterState, index: int, entry: Entry) -> Applied:
     if entry.sequence < record.settled:
         return Applied(state, Outcome(index, "stale-proposer", "this proposal was settled before"))
     applied = _once(state, index, entry)
-    return replace(applied, state=_remember(applied.state, entry, record, applied.outcome))
+    state = audited(state, applied.state, entry, applied.outcome)
+    return replace(applied, state=_remember(state, entry, record, applied.outcome))
 
 
 def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
     command = entry.command
     context = Context(index, entry.at)
     try:
+        accounts.check_author(state, command)
         replayed = _replayed(state, command)
         if replayed is not None:
             return Applied(state, replayed)
@@ -138,6 +142,7 @@ def _count(state: ClusterState, slug: str) -> ClusterState:
 _HANDLERS: Final[Handlers] = {
     **cluster.HANDLERS,
     **nodes.HANDLERS,
+    **accounts.HANDLERS,
     **jobs.HANDLERS,
     **generations.HANDLERS,
     **checkpoints.HANDLERS,

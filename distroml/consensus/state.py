@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml import levels
 from distroml.accounts import Accounts
 from distroml.commands import Outcome
+from distroml.consensus.audit import Audit
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
 from distroml.projects import DEFAULT_PROJECT, Project
@@ -69,6 +70,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """The level that all nodes support (``distroml.levels``). Entries are applied at this level,
     never at the node's own."""
     accounts: Accounts = Accounts()
+    audit: Audit = Audit()
     projects: dict[str, Project] = {}
     """The default project is here only once it was changed; ``project`` finds it always."""
     start_debts: dict[str, float] = {}

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import ClusterState
+from distroml.http.auth.authenticator import Authenticator
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.tally import Tally
@@ -215,6 +216,8 @@ class Services(Protocol):
     def job_files(self) -> JobFiles: ...
     @property
     def tally(self) -> Tally: ...
+    @property
+    def authenticator(self) -> Authenticator: ...
     def state(self) -> ClusterState:
         """The newest applied state; immutable."""
         ...

@@ -23,6 +23,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import Conflict, NotFound, Unavailable
 from distroml.host import open_files
+from distroml.http.auth.authenticator import Authenticator
 from distroml.http.crowd import fitting
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
@@ -89,6 +90,7 @@ class NodeServices:
         settings = HttpSettings(allowed_hosts=parts.config.allowed_hosts)
         self.settings = fitting(settings, open_files.limit())
         self.version = __version__
+        self.authenticator = Authenticator(self)
 
     @property
     def name(self) -> str:

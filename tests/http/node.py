@@ -29,6 +29,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import InvalidSpec, NotFound, Unavailable
 from distroml.http.app import HttpServer
+from distroml.http.auth.authenticator import Authenticator
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.services import (
@@ -163,6 +164,8 @@ class MemoryNode:
         self.knows_all = True
         self.tally = Tally(self.state, self.caught_up)
         self.replica.listen(self.tally.applied)
+        self.authenticator = Authenticator(self)
+        self.replica.listen(self.authenticator.applied)
         self.files: Any = None
         """What a test gives it that looks at files of checkpoints."""
         self.uploads: Any = None
