@@ -20,9 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from distroml.client import AsyncClient
+from distroml.config.settings import NodeSettings, build_parser
 from distroml.errors import DistroMLError
 from distroml.runtime.agent.worker_server import socket_path
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name
+from distroml.security import certificates
+from distroml.tokens import new_token
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -44,6 +47,7 @@ class LocalNode:
         http: str,
         peer_address: str,
         module: str = NODE_MODULE,
+        scheme: str = "http",
     ) -> None:
         self.name = name
         self.peer_address = peer_address
@@ -52,7 +56,7 @@ class LocalNode:
         self.store_dir = self.data_dir / "store"
         """This node's own part of the store ``local``."""
         self.log_path = directory / f"{name}.log"
-        self.url = f"http://{http}"
+        self.url = f"{scheme}://{http}"
         self._arguments, self._module = arguments, module
         self._environ: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
@@ -143,6 +147,8 @@ class LocalCluster:
         learners: further nodes that join the voters; named l1, l2, …
         arguments: further flags of every node.
         module: what is run in place of ``distroml-node``.
+        auth: with accounts; ``token`` is then an admin's.
+        tls: with TLS on the API and between nodes; ``ca_file`` is then their authority. Needs ``distroml[tls]``.
     """
 
     def __init__(
@@ -155,9 +161,14 @@ class LocalCluster:
         arguments: Iterable[str] = (),
         environ: Mapping[str, str] | None = None,
         module: str = NODE_MODULE,
+        auth: bool = False,
+        tls: bool = False,
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
+        token_file, arguments = directory / "admin-token", list(arguments)
+        self.token = _admin_token(token_file) if auth else ""
+        self.ca_file = _authority(directory / "pki", arguments) if tls else None
         self._environ = {**os.environ, "OMP_NUM_THREADS": "1", **(environ or {})}
         voters = [chr(ord("a") + number) for number in range(nodes)]
         names = voters + [f"l{number + 1}" for number in range(learners)]
@@ -176,11 +187,26 @@ class LocalCluster:
                 flags += ["--join", peers, "--listen", at]
             elif len(names) > 1:
                 flags += ["--peers", peers]
-            self.nodes[name] = LocalNode(name, directory, [*flags, *arguments], http, at, module)
+            if auth:
+                flags += ["--admin-token-file", str(token_file)]
+            if self.ca_file:
+                flags += _tls_flags(self.ca_file, name)
+            self.nodes[name] = LocalNode(
+                name, directory, [*flags, *arguments], http, at, module, "https" if tls else "http"
+            )
 
     @property
     def urls(self) -> list[str]:
         return [node.url for node in self.nodes.values()]
+
+    @property
+    def client_environ(self) -> dict[str, str]:
+        """The variables with which the command line and the Python API use this cluster."""
+        return {
+            "DISTROML_URL": ",".join(self.urls),
+            "DISTROML_TOKEN": self.token,
+            "DISTROML_CA_FILE": str(self.ca_file or ""),
+        }
 
     def copies(self, path: str) -> list[Path]:
         """Where a file or directory of the store ``local`` is on the nodes' disks, in the order of nodes."""
@@ -207,10 +233,11 @@ class LocalCluster:
             for node in self.nodes.values():
                 node.kill()
 
-    def client(self, *names: str, timeout_s: float = 15.0) -> AsyncClient:
-        """A client of the named nodes, in that order; of all without names."""
+    def client(self, *names: str, timeout_s: float = 15.0, token: str | None = None) -> AsyncClient:
+        """A client of the named nodes, in that order; of all without names. It is the admin unless ``token`` is given."""
         urls = [self.nodes[name].url for name in names] or self.urls
-        return AsyncClient(urls, timeout_s=timeout_s)
+        token = self.token if token is None else token
+        return AsyncClient(urls, timeout_s=timeout_s, token=token, ca_file=self.ca_file)
 
     async def wait_ready(self, *names: str, timeout_s: float = START_TIMEOUT_S) -> None:
         """Wait until the named nodes (default: all) serve.
@@ -223,7 +250,7 @@ class LocalCluster:
             node = self.nodes[name]
             async with self.client(name, timeout_s=5.0) as client:
                 await self.until(
-                    lambda node=node, client=client: _ready(node, client),  # type: ignore[misc]
+                    lambda node=node, client=client: _ready(node, client, bool(self.token)),  # type: ignore[misc]
                     lambda answer: bool(answer),
                     f"node {name} to be ready",
                     timeout_s=timeout_s,
@@ -282,12 +309,42 @@ class LocalCluster:
         )
 
 
-async def _ready(node: LocalNode, client: AsyncClient) -> bool:
+async def _ready(node: LocalNode, client: AsyncClient, auth: bool) -> bool:
     if not node.running:
         raise RuntimeError(
             f"node {node.name} is not running (exit {node.exit_code}):\n{node.log_tail()}"
         )
-    return bool(await client.ready())
+    return bool(await client.ready() and (not auth or await client.whoami()))
+
+
+def _admin_token(path: Path) -> str:
+    """That of an earlier cluster in the same directory stays."""
+    if not path.exists():
+        certificates.write_new(path, f"{new_token()}\n".encode(), mode=0o600, force=False)
+    return path.read_text().strip()
+
+
+def _authority(directory: Path, arguments: list[str]) -> Path:
+    if not (directory / "ca.crt").exists():
+        cluster = (
+            build_parser().parse_known_args(arguments)[0].cluster_id or NodeSettings().cluster_id
+        )
+        certificates.make_authority(
+            directory, cluster=cluster, days=certificates.CA_DAYS, force=True
+        )
+    return directory / "ca.crt"
+
+
+def _tls_flags(ca_file: Path, name: str) -> list[str]:
+    made, _ = certificates.make_node(
+        ca_file.parent, name, hosts=(), days=certificates.NODE_DAYS, force=True
+    )
+    return [
+        "--https",
+        f"--tls-cert={made.certificate}",
+        f"--tls-key={made.private_key}",
+        f"--tls-ca={ca_file}",
+    ]
 
 
 def free_ports(count: int) -> list[int]:

@@ -73,7 +73,12 @@ def node(
     """
     made, said = certificates.make_node(dir, name, hosts=host or (), days=days, force=force)
     what = f"certificate of {node_uri(said.cluster or '', name)}, valid to {said.valid_to:%Y-%m-%d}"
-    _say_made(ctx.json, made, what, "Give both to this node only, as --tls-cert and --tls-key")
+    _say_made(
+        ctx.json,
+        made,
+        what,
+        "Give both to this node only, as --tls-cert and --tls-key; with --https its API uses them too",
+    )
     return 0
 
 

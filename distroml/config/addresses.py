@@ -19,10 +19,6 @@ from distroml.security.trust import is_loopback
 
 _NAME = re.compile(r"[A-Za-z0-9\[](?:[A-Za-z0-9._:\[\]-]{0,61}[A-Za-z0-9\]])?\Z")
 _HOST = re.compile(r"(?!-)[^\s/\[\]@?#,;:=%\"'.]+(\.[^\s/\[\]@?#,;:=%\"'.]+)*\.?\Z")
-_UNGUARDED = {
-    "listen": "peers need not prove who they are (set cluster_key_file, or tls_cert, tls_key and tls_ca)",
-    "http": "the API has neither TLS nor tokens in this version",
-}
 
 
 class Place(Struct, frozen=True, kw_only=True):
@@ -243,7 +239,7 @@ def reachable(address: Address, host: str) -> Address:
     return Address(socket.gethostname() if is_wildcard(host) else host, address.port)
 
 
-def http_url_of(text: str, http: Address, host: str) -> str:
+def http_url_of(text: str, http: Address, host: str, scheme: str = "http") -> str:
     """Where clients reach this node's API: what was set, or else what follows from ``http``.
 
     Args:
@@ -254,8 +250,8 @@ def http_url_of(text: str, http: Address, host: str) -> str:
     """
     text = text.strip()
     if not text:
-        return f"http://{reachable(http, host)}"
-    url = text if "://" in text else f"http://{text}"
+        return f"{scheme}://{reachable(http, host)}"
+    url = text if "://" in text else f"{scheme}://{text}"
     try:
         parts = urlsplit(url)
         port = parts.port
@@ -275,12 +271,13 @@ def http_url_of(text: str, http: Address, host: str) -> str:
     return f"{parts.scheme}://{at}{parts.path.rstrip('/')}"
 
 
-def check_loopback(field: str, address: Address | None, insecure: bool) -> None:
-    """Raise ConfigError if an unprotected listener would be reachable from other machines."""
-    if address is None or insecure or is_loopback(address.host):
+def check_loopback(listen: Address | None) -> None:
+    """Raise ConfigError if other machines could reach peer links that ask for no proof."""
+    if listen is None or is_loopback(listen.host):
         return
     raise ConfigError(
-        f"{field} {address} is not a loopback address and {_UNGUARDED[field]}: anyone who reaches it "
-        "could run code here. Otherwise use a trusted network and --insecure.",
-        field=field,
+        f"listen {listen} is not a loopback address and peers need not prove who they are (set cluster_key_file, or "
+        "tls_cert, tls_key and tls_ca): anyone who reaches it could run code here. Otherwise use a trusted network "
+        "and --insecure.",
+        field="listen",
     )

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.config.addresses import check_loopback, http_url_of, parse_address, place_of
+from distroml.config.api_security import certificate_of, check_guarded, oidc_of
 from distroml.config.own_name import host_name, name_for, usual_directory
 from distroml.config.settings import ENV_PREFIX, NodeSettings
 from distroml.config.sources import read
@@ -30,6 +31,8 @@ from distroml.runtime.coordinator.facts import ReconcilerSettings
 from distroml.runtime.coordinator.failure_detector import DetectorSettings
 from distroml.runtime.coordinator.hang import HangSettings
 from distroml.security.credentials import read_private
+from distroml.security.identity_provider import OidcSettings
+from distroml.security.server_certificate import ServerCertificate
 from distroml.store_urls import StoreSettings, check_endpoint
 from distroml.text.decoding import saved_as
 from distroml.text.lookalikes import lookalike
@@ -55,6 +58,12 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
     """None: no other nodes, nothing listens for them."""
     http: Address
     http_url: str
+    certificate: ServerCertificate | None
+    """Of the API; None: plain HTTP."""
+    auth: bool
+    """The API asks for credentials, even before the replicated state says so."""
+    admin_token_file: Path | None
+    oidc: OidcSettings | None
     allowed_hosts: tuple[str, ...]
     data_dir: Path
     store_dir: Path
@@ -106,24 +115,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             f"log_level must be debug, info, warning or error, not '{settings.log_level}'.",
             field="log_level",
         )
-    if settings.heartbeat_ms * 3 >= settings.election_timeout_ms:
-        raise ConfigError(
-            f"heartbeat_ms ({settings.heartbeat_ms}) must be under a third of election_timeout_ms "
-            f"({settings.election_timeout_ms}), or a late heartbeat starts an election.",
-            field="heartbeat_ms",
-        )
-    if settings.hang_floor_ms > settings.hang_ceiling_ms:
-        raise ConfigError(
-            f"hang_floor_ms ({settings.hang_floor_ms}) must not exceed hang_ceiling_ms "
-            f"({settings.hang_ceiling_ms}).",
-            field="hang_floor_ms",
-        )
-    if settings.report_interval_ms * REPORTS_PER_TIMEOUT > settings.node_timeout_ms:
-        raise ConfigError(
-            f"report_interval_ms ({settings.report_interval_ms}) must be at most a third of "
-            f"node_timeout_ms ({settings.node_timeout_ms}), or a late report makes a node lost.",
-            field="report_interval_ms",
-        )
+    _check_timing(settings)
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
     place = place_of(settings)
@@ -136,8 +128,12 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         tls_key=_path(settings.tls_key),
         tls_ca=_path(settings.tls_ca),
     )
-    check_loopback("listen", place.listen, settings.insecure or security.authenticates)
-    check_loopback("http", http, settings.insecure)
+    certificate, oidc = certificate_of(settings), oidc_of(settings)
+    auth = bool(settings.auth or settings.admin_token_file or oidc)
+    if not (settings.insecure or security.authenticates):
+        check_loopback(place.listen)
+    if not settings.insecure:
+        check_guarded(http, tls=certificate is not None, tokens=auth)
     data_dir = _data_dir(settings, place.name)
     return NodeConfig(
         name=place.name,
@@ -145,7 +141,13 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         advertise=place.advertise,
         listen=place.listen,
         http=http,
-        http_url=http_url_of(settings.http_url, http, place.own.host),
+        http_url=http_url_of(
+            settings.http_url, http, place.own.host, "https" if certificate else "http"
+        ),
+        certificate=certificate,
+        auth=auth,
+        admin_token_file=_path(settings.admin_token_file),
+        oidc=oidc,
         allowed_hosts=_host_names(settings.allowed_hosts),
         data_dir=data_dir,
         store_dir=_directory(settings.store_dir or data_dir / "store", "store_dir"),
@@ -193,6 +195,27 @@ def reconciler_settings(settings: NodeSettings) -> ReconcilerSettings:
             ceiling_s=settings.hang_ceiling_ms / 1000,
         ),
     )
+
+
+def _check_timing(settings: NodeSettings) -> None:
+    if settings.heartbeat_ms * 3 >= settings.election_timeout_ms:
+        raise ConfigError(
+            f"heartbeat_ms ({settings.heartbeat_ms}) must be under a third of election_timeout_ms "
+            f"({settings.election_timeout_ms}), or a late heartbeat starts an election.",
+            field="heartbeat_ms",
+        )
+    if settings.hang_floor_ms > settings.hang_ceiling_ms:
+        raise ConfigError(
+            f"hang_floor_ms ({settings.hang_floor_ms}) must not exceed hang_ceiling_ms "
+            f"({settings.hang_ceiling_ms}).",
+            field="hang_floor_ms",
+        )
+    if settings.report_interval_ms * REPORTS_PER_TIMEOUT > settings.node_timeout_ms:
+        raise ConfigError(
+            f"report_interval_ms ({settings.report_interval_ms}) must be at most a third of "
+            f"node_timeout_ms ({settings.node_timeout_ms}), or a late report makes a node lost.",
+            field="report_interval_ms",
+        )
 
 
 def _with_name(settings: NodeSettings) -> NodeSettings:

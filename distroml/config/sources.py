@@ -32,6 +32,10 @@ _PATHS = frozenset(
         "tls_cert",
         "tls_key",
         "tls_ca",
+        "https_cert",
+        "https_key",
+        "oidc_ca",
+        "admin_token_file",
     )
 )
 _ENVIRONMENT = "environment"

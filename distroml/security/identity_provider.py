@@ -8,8 +8,8 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from distroml.accounts import Role
 from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
+from distroml.security.claims import Grant
 from distroml.security.trust import is_confidential, trusting
 
 TIMEOUT_S: Final = 5.0
@@ -17,14 +17,6 @@ TIMEOUT_S: Final = 5.0
 MAX_ANSWER_BYTES: Final = 2**20
 MAX_SAID_CHARS: Final = 300
 _T = TypeVar("_T")
-
-
-class Grant(Struct, frozen=True):
-    """The members of a group have a role in a project."""
-
-    group: str
-    project: str
-    role: Role
 
 
 class OidcSettings(Struct, frozen=True, kw_only=True):
@@ -64,7 +56,7 @@ class ProviderRefused(Unauthorized):
         self.code = code
 
 
-async def discover(issuer: str, authorities: str) -> Endpoints:
+async def discover(issuer: str, authorities: str = "") -> Endpoints:
     """The provider's endpoints. Raises as ``ask`` does."""
     url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
     endpoints = await ask(url, Endpoints, authorities)
@@ -74,7 +66,7 @@ async def discover(issuer: str, authorities: str) -> Endpoints:
 
 
 async def ask(
-    url: str, kind: type[_T], authorities: str, form: Mapping[str, str] | None = None
+    url: str, kind: type[_T], authorities: str = "", form: Mapping[str, str] | None = None
 ) -> _T:
     """GET a document, or POST ``form`` for one. No redirect is followed.
 

@@ -1,0 +1,69 @@
+"""What the claims of an identity provider's token mean here: a name, and roles in projects."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import Struct
+
+from distroml.accounts import ANYBODY, NOBODY, Role
+from distroml.printable import printable
+
+MAX_NAME_CHARS: Final = 128
+_PROJECT_ROLE: Final = re.compile(rf"(\*|[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}):({'|'.join(Role)})")
+
+
+class Grant(Struct, frozen=True):
+    """The members of a group have a role in a project."""
+
+    group: str
+    project: str
+    role: Role
+
+
+def project_role(text: str) -> tuple[str, Role] | None:
+    """What ``vision:submit`` says; None for anything of another form."""
+    found = _PROJECT_ROLE.fullmatch(text)
+    return (found[1], Role(found[2])) if found else None
+
+
+def roles_of(claims: Mapping[str, Any], path: str, grants: Sequence[Grant]) -> dict[str, Role]:
+    """The highest role in each project that the claim at ``path`` gives.
+
+    Without ``grants`` its values are roles themselves. With them they never are: at many providers anybody can
+    make a group and call it ``*:admin``.
+    """
+    claim = _claim_at(claims, path)
+    values = claim if isinstance(claim, list | dict) else [claim]
+    names = {value for value in values if isinstance(value, str)}
+    if grants:
+        held = [(grant.project, grant.role) for grant in grants if grant.group in names]
+    else:
+        held = list(filter(None, map(project_role, sorted(names))))
+    roles: dict[str, Role] = {}
+    for project, role in held:
+        if role.includes(roles.get(project, role)):
+            roles[project] = role
+    return roles
+
+
+def name_of(claims: Mapping[str, Any]) -> str:
+    """What to call the caller in lists of jobs and in the audit trail."""
+    email = claims.get("email") if claims.get("email_verified") is True else None
+    names = (email, claims.get("preferred_username"), claims["sub"])
+    name = next(one for one in names if one and isinstance(one, str))
+    if name in (ANYBODY.name, NOBODY.name):  # these stand for callers without credentials
+        name = f"oidc:{name}"
+    return printable(name)[:MAX_NAME_CHARS]
+
+
+def _claim_at(claims: object, path: str) -> object:
+    """Dots lead into objects, but names have dots too, as in ``https://example.org/groups``."""
+    if not isinstance(claims, Mapping):
+        return None
+    if path in claims:
+        return claims[path]
+    outer = max((name for name in claims if path.startswith(f"{name}.")), key=len, default=None)
+    return None if outer is None else _claim_at(claims[outer], path[len(outer) + 1 :])
