@@ -32,13 +32,14 @@ Token = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._~+/=-]+\Z")]
 class Renewal(Struct, frozen=True, kw_only=True):
     """How an identity provider's token is replaced before it expires."""
 
-    refresh_token: str
-    due_at: float
-    expires_at: float
     client_id: str
     audience: str
     token_endpoint: str
     revocation_endpoint: str = ""
+    refresh_token: str = ""
+    due_at: float = 0.0
+    expires_at: float = 0.0
+    """Both by this machine's clock."""
 
     def __repr__(self) -> str:
         return f"Renewal({self.token_endpoint})"

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from distroml.client import oidc
 from distroml.client.failover import DEFAULT_URL, parse_urls
 from distroml.client.logins import CredentialsFile, Login, Token, login_for
 from distroml.errors import ConfigError
@@ -57,7 +58,17 @@ class SavedToken(Struct, frozen=True):
 
     async def current(self) -> str | None:
         login = login_for(self.file.read(), self.urls)
+        if login and oidc.is_due(login):
+            login = await self._renew()
         return login.token if login else None
+
+    async def _renew(self) -> Login | None:
+        """Under the file's lock: many providers end the sign-in if a refresh token is used twice."""
+        async with self.file.editing() as logins:
+            login = login_for(logins, self.urls)
+            if login and oidc.is_due(login):
+                logins[logins.index(login)] = await oidc.renewed(login)
+            return login_for(logins, self.urls)
 
 
 TokenSource = GivenToken | TokenFile | SavedToken
@@ -73,7 +84,7 @@ class Target(Struct, frozen=True, kw_only=True):
     allow_http: bool = False
 
     def check_confidential(self) -> None:
-        """Raises ConfigError if a token would cross the network in clear text without leave."""
+        """Raises ConfigError if a token would cross the network in clear text, unless that is allowed."""
         exposed = [url for url in self.urls if not is_confidential(url)]
         if exposed and not self.allow_http:
             raise ConfigError(
