@@ -1,16 +1,16 @@
 """The HTTP server of a node: route table in, listening socket out.
 
 A request passes, outermost first: ``observe`` (id, headers, counters) → ``problem_middleware`` (errors become
-documents, or break off what was begun) → ``guard`` (host, origin, authentication) → the route's handler under its
-limits. What the HTTP parser itself refuses never becomes a request; ``_Protocol`` answers that with a problem document
+documents, or break off what was begun) → ``admission`` (origin, credentials, role, limits) → the route's
+handler. What the HTTP parser itself refuses never becomes a request; ``_Protocol`` answers that with a problem document
 too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+import ssl
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -18,20 +18,16 @@ from typing import Any
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
 
-from distroml.errors import InvalidRequest, Unavailable
+from distroml.errors import InvalidRequest
 from distroml.http import limits, openapi, problems
+from distroml.http.admission import Admission
 from distroml.http.crowd import refusal
-from distroml.http.guards import Authenticate, check_origin
-from distroml.http.limits import Gate, Read
 from distroml.http.routes.served import ROUTES
 from distroml.http.services import Services
-from distroml.http.table import Call, Route
-from distroml.http.telemetry import Telemetry
+from distroml.http.table import Route
 
 NODE_HEADER = "X-DistroML-Node"
 REQUEST_ID_HEADER = "X-Request-Id"
-UNKNOWN_JOB_WAIT_S = 2.0
-"""How long a read waits to learn whether there is a job that is not known here."""
 UNKNOWN_ROUTE = "none"
 """Label of requests that match no route; their paths are not bounded."""
 
@@ -40,32 +36,20 @@ _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"
 _log = logging.getLogger(__name__)
 
 
-async def _everybody(request: web.Request) -> None:
-    """Authentication of a loopback server: none."""
-
-
 class HttpServer:
-    """Serves one node's API and dashboard.
+    """Serves one node's API and dashboard."""
 
-    Args:
-        services: the node.
-        authenticate: raises ``Unauthorized`` for a request that may not pass.
-    """
-
-    def __init__(self, services: Services, *, authenticate: Authenticate = _everybody) -> None:
+    def __init__(self, services: Services) -> None:
         self._services = services
-        self._authenticate = authenticate
-        self._telemetry = Telemetry(services)
-        self._closing = asyncio.Event()
-        self._requests = Gate("requests", services.settings.requests_max)
-        self._streams = Gate("streams", services.settings.streams_max)
-        self._openapi = openapi.document(
-            ROUTES, services.version, authenticated=authenticate is not _everybody
-        )
+        self._openapi = openapi.document(ROUTES, services.version)
+        self._admission = Admission(services, self._openapi)
+        self.shared = self._admission.shared
         self.app = self._application()
         self._runner: _Runner | None = None
 
-    async def start(self, host: str, port: int) -> tuple[str, int]:
+    async def start(
+        self, host: str, port: int, tls: ssl.SSLContext | None = None
+    ) -> tuple[str, int]:
         """Listen; port 0 takes a free one. Returns the address in use.
 
         Raises:
@@ -83,14 +67,16 @@ class HttpServer:
             max_headers=limits.MAX_HEADERS,
         )
         await self._runner.setup()
-        await web.TCPSite(self._runner, host, port, backlog=settings.backlog).start()
+        await web.TCPSite(
+            self._runner, host, port, backlog=settings.backlog, ssl_context=tls
+        ).start()
         address = self._runner.addresses[0]
         return str(address[0]), int(address[1])
 
     async def stop(self) -> None:
         """Stop listening, end streams with 1001, let requests in progress finish for a bounded
         time."""
-        self._closing.set()
+        self.shared.lasting.stop()
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
@@ -98,7 +84,7 @@ class HttpServer:
     def _application(self) -> web.Application:
         app = web.Application(
             client_max_size=self._services.settings.body_max_bytes,
-            middlewares=(self._observe, problems.problem_middleware, self._guard),
+            middlewares=(self._observe, problems.problem_middleware),
         )
         app.on_response_prepare.append(self._sign)
         methods: dict[str, list[str]] = {}
@@ -116,36 +102,9 @@ class HttpServer:
     def _handler(self, route: Route) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         async def handle(request: web.Request) -> web.StreamResponse:
             request[_ROUTE] = route
-            query = limits.parse_query(request, route.query)
-            if isinstance(query, Read):
-                await self._catch_up(request, query)
-            call = Call(
-                request=request,
-                services=self._services,
-                streams=self._streams,
-                telemetry=self._telemetry,
-                openapi=self._openapi,
-                closing=self._closing,
-            )
-            if not route.gated:
-                return await route.handler(call, query)
-            with self._requests.enter():
-                return await route.handler(call, query)
+            return await self._admission.serve(route, request)
 
         return handle
-
-    async def _catch_up(self, request: web.Request, query: Read) -> None:
-        """Catch up with all acknowledged writes, if the read asks for that.
-
-        The same is done for an unknown job: it may have been submitted at another node a moment
-        ago.
-        """
-        services, job_id = self._services, request.match_info.get("job_id")
-        if query.consistency == "linearizable":
-            await services.read_barrier(services.settings.write_timeout_s)
-        elif job_id is not None and job_id not in services.state().jobs:
-            with contextlib.suppress(Unavailable):  # then what is known here has to do
-                await services.read_barrier(UNKNOWN_JOB_WAIT_S)
 
     @web.middleware
     async def _observe(self, request: web.Request, handler: problems.Handler) -> web.StreamResponse:
@@ -156,21 +115,9 @@ class HttpServer:
         method = request.method if request.method in _METHODS else "other"
         is_stream = route is not None and not route.head and response.status < 300
         duration_s = None if is_stream else time.perf_counter() - began
-        self._telemetry.answered(method, label, response.status, duration_s)
+        self.shared.telemetry.answered(method, label, response.status, duration_s)
         _log.debug("%s %s -> %d", request.method, request.rel_url.raw_path, response.status)
         return response
-
-    @web.middleware
-    async def _guard(self, request: web.Request, handler: problems.Handler) -> web.StreamResponse:
-        services = self._services
-        check_origin(request, services.settings, services.state().nodes.values())
-        await self._authenticate(request)
-        if request.path.startswith("/api/") and not services.caught_up():
-            raise Unavailable(
-                f"Node '{services.name}' has just started and does not know all jobs yet; "
-                "try again shortly or at another node."
-            )
-        return await handler(request)
 
     async def _sign(self, request: web.Request, response: web.StreamResponse) -> None:
         sign(request, response, self._services)

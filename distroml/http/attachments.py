@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
+from distroml.errors import DistroMLError
 from distroml.http.limits import BYTES_TYPE
 from distroml.http.table import Call
 
@@ -34,12 +35,17 @@ def attachment(file_name: str, size_bytes: int) -> web.StreamResponse:
 
 
 async def send(call: Call, response: web.StreamResponse, data: bytes) -> None:
-    """Write to a reader; one that stands still is dropped, with all that this node holds for it."""
+    """Write to a reader; one that stands still is dropped, with all that this node holds for it.
+
+    So is one whose credentials are no longer accepted.
+    """
     try:
         for begin in range(0, len(data), WRITE_BYTES):
+            if call.closing.refusal is not None:
+                raise call.closing.refusal
             async with asyncio.timeout(call.settings.stream_send_timeout_s):
                 await response.write(data[begin : begin + WRITE_BYTES])
-    except TimeoutError:
+    except (TimeoutError, DistroMLError):
         if call.request.transport is not None:
             call.request.transport.abort()
-        raise ConnectionResetError("the reader of a file stood still") from None
+        raise ConnectionResetError("the reader of a file was dropped") from None

@@ -1,4 +1,4 @@
-"""Who may ask: a check against web pages of other origins, and the seam where authentication goes.
+"""A check against web pages of other origins.
 
 A server on loopback is reachable from every page in the user's browser. A page at a foreign name that was rebound
 to this address (DNS rebinding) shows that name in ``Host``; a page of another origin shows itself in ``Origin``.
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -17,9 +17,6 @@ from aiohttp import web
 from distroml.errors import InvalidRequest
 from distroml.http.limits import HttpSettings
 from distroml.model import Node
-
-Authenticate = Callable[[web.Request], Awaitable[None]]
-"""Raises ``errors.Unauthorized`` (or lets pass). The default lets everybody pass."""
 
 _READS = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEFAULT_PORTS = {"http": 80, "https": 443}

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
 from functools import cache
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
@@ -22,9 +21,9 @@ from distroml.errors import (
     BodyTooLarge,
     InvalidRequest,
     InvalidSpec,
-    TooManyRequests,
     UnsupportedMedia,
 )
+from distroml.http.addresses import Network
 from distroml.misspelt import unknown_field
 from distroml.text import json_text
 from distroml.text.decoding import Unreadable, decode
@@ -40,6 +39,10 @@ MAX_HEADER_BYTES = 32 * 1024
 """Each header field, with room for the same in ``Last-Event-ID``; the parser refuses longer ones."""
 MAX_HEADERS = 100
 MAX_QUERY_PAIRS = 64
+TOKEN_RATE_PER_S = 2000.0
+"""Enough for 1,000 external workers on one token, each with a heartbeat and a barrier a second."""
+ADDRESS_RATE_PER_S = 4000.0
+"""More than a token's, so that one token cannot use up the rate of a host that several people share."""
 KEY_HEADER = "Idempotency-Key"
 INDEX_HEADER = "X-DistroML-Index"
 """Log index applied when the answer was made; a handler that awaits after it took the state sets it itself."""
@@ -79,6 +82,12 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     allowed_hosts: tuple[str, ...] = ()
     """Host names (in lower case) by which this node may be called besides ``localhost``, IP addresses, its own host's name
     and those in the URLs of the cluster's nodes; ``*`` for any."""
+    token_rate_per_s: float = TOKEN_RATE_PER_S
+    """Requests with one token; 0: no limit."""
+    address_rate_per_s: float | None = None
+    """Requests from one address; 0: no limit; None: ``ADDRESS_RATE_PER_S`` with accounts, and no limit without."""
+    trusted_proxies: tuple[Network, ...] = ()
+    """Whose ``X-Forwarded-For`` is believed."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -95,29 +104,6 @@ class Read(Query, frozen=True, kw_only=True):
             "linearizable: at least everything that any node had acknowledged before this request"
         ),
     ] = "local"
-
-
-class Gate:
-    """A concurrency limit that refuses the excess; never queues."""
-
-    def __init__(self, what: str, most: int) -> None:
-        self._what = what
-        self._most = most
-        self.inside = 0
-
-    @contextmanager
-    def enter(self) -> Iterator[None]:
-        """Raises TooManyRequests at once when full."""
-        if self.inside >= self._most:
-            raise TooManyRequests(
-                f"This node already serves {self._most} {self._what}, which is its limit; "
-                "try again shortly or at another node."
-            )
-        self.inside += 1
-        try:
-            yield
-        finally:
-            self.inside -= 1
 
 
 def job_id_of(request: web.Request) -> str:

@@ -9,20 +9,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
 from distroml.http.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
 from distroml.http.messages import MESSAGES
 from distroml.http.problems import PROBLEM_TYPE, Problem
 from distroml.http.refusals import Refusal, refusals
-from distroml.http.table import Answer, Route
+from distroml.http.table import Access, Answer, Route
 
 _REF = "#/components/schemas/{name}"
 _DESCRIPTION = """\
 Every node answers alike; a write sent to any of them goes through the replicated log.
 
+- A cluster with accounts asks for `Authorization: Bearer`; `x-access` of an operation names the role that it needs.
+  What belongs to a project of which the caller is no member is answered as if it did not exist.
 - Errors are RFC 9457 problem documents; `field` names the offending place.
 - Writes take `Idempotency-Key`: a retry with the same key has the effect of one request, and its answer carries
   `Idempotent-Replayed: true`.
@@ -33,21 +36,29 @@ Every node answers alike; a write sent to any of them goes through the replicate
   can be resumed at any node. A reader that does not keep up is closed with code 1013 and may resume.
 """
 _BYTES = {BYTES_TYPE: {"schema": {"type": "string", "format": "binary"}}}
-_PATH_PARAMETERS = {
-    "job_id": {"type": "string", "pattern": JOB_ID_PATTERN.replace(r"\Z", "$")},
-    "slug": {"type": "string"},
-    "name": {"type": "string"},
-    "path": {"type": "string"},
-    "step": {"type": "integer", "minimum": 0},
+_PATH_PARAMETERS: dict[str, Any] = {
+    "job_id": Annotated[str, Meta(pattern=JOB_ID_PATTERN)],
+    "step": Annotated[int, Meta(ge=0)],
 }
+"""Those that many routes have; others are in ``Route.parameters``."""
+_SECURITY_SCHEMES = {
+    "token": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "A token of the cluster, or a JWT of its OpenID Connect provider.",
+    },
+    "session": {
+        "type": "apiKey",
+        "in": "cookie",
+        "name": "distroml_session",
+        "description": "What POST /api/session gives a browser.",
+    },
+}
+_PROBLEM_HEADERS = {401: "WWW-Authenticate", 429: "Retry-After"}
 
 
-def document(routes: Iterable[Route], version: str, *, authenticated: bool = False) -> bytes:
-    """The whole description as JSON.
-
-    Args:
-        authenticated: whether the server asks for credentials.
-    """
+def document(routes: Iterable[Route], version: str) -> bytes:
+    """The whole description as JSON."""
     routes = tuple(routes)
     bodies = _bodies(routes)
     schemas, components = msgspec.json.schema_components(bodies, ref_template=_REF)
@@ -55,7 +66,7 @@ def document(routes: Iterable[Route], version: str, *, authenticated: bool = Fal
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(
-            route, schema_of, refusals(route, authenticated=authenticated)
+            route, schema_of, refusals(route)
         )
     components["StreamMessage"] = {
         "description": "One text frame of a stream, or the data of one Server-Sent Event",
@@ -68,7 +79,7 @@ def document(routes: Iterable[Route], version: str, *, authenticated: bool = Fal
             "openapi": "3.1.0",
             "info": {"title": "DistroML", "version": version, "description": _DESCRIPTION},
             "paths": paths,
-            "components": {"schemas": components},
+            "components": {"schemas": components, "securitySchemes": _SECURITY_SCHEMES},
         }
     )
     # JSON Schema has the regular expressions of ECMAScript, which know no \\Z.
@@ -83,7 +94,7 @@ def _bodies(routes: Sequence[Route]) -> list[Any]:
 
 
 def _key(kind: Any) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
+    return repr(kind)
 
 
 def _operation(
@@ -96,7 +107,10 @@ def _operation(
         "tags": [route.tag],
         "parameters": _parameters(route),
         "responses": _responses(route, schema_of, refused),
+        "x-access": route.access.value,
     }
+    if route.access is not Access.PUBLIC:
+        operation["security"] = [{name: []} for name in _SECURITY_SCHEMES]
     if route.body is not None:
         operation["requestBody"] = {
             "required": route.body_required,
@@ -108,15 +122,21 @@ def _operation(
 
 
 def _parameters(route: Route) -> list[dict[str, Any]]:
+    kinds = _PATH_PARAMETERS | route.parameters
     found: list[dict[str, Any]] = [
-        {"name": name, "in": "path", "required": True, "schema": _PATH_PARAMETERS[name]}
+        {
+            "name": name,
+            "in": "path",
+            "required": True,
+            "schema": msgspec.json.schema(kinds.get(name, str)),
+        }
         for name in re.findall(r"{(\w+)}", route.path)
     ]
     for field in msgspec.structs.fields(route.query):
         schema = _without_null(msgspec.json.schema(field.type))
         if field.default not in (None, (), msgspec.NODEFAULT):
             schema["default"] = field.default
-        parameter = {"name": field.encode_name, "in": "query", "required": False}
+        parameter = {"name": field.encode_name, "in": "query", "required": field.required}
         description = schema.pop("description", None)
         if description:
             parameter["description"] = description
@@ -145,6 +165,10 @@ def _responses(
         )
         content = {PROBLEM_TYPE: {"schema": schema_of[_key(Problem)]}}
         found.setdefault(str(status), {"description": meaning, "content": content})
+        if header := _PROBLEM_HEADERS.get(status):
+            found[str(status)]["headers"] = {
+                header: {"required": True, "schema": {"type": "string"}}
+            }
     return found
 
 

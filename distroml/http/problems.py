@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import inspect
 import logging
+import math
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -120,7 +121,12 @@ def respond(request: web.BaseRequest, error: DistroMLError) -> web.Response:
         request, error.slug, error.title, error.status, error.detail, error.field, error.extra
     )
     if error.status in (429, 503, 504):
-        response.headers["Retry-After"] = str(RETRY_AFTER_S)
+        response.headers["Retry-After"] = str(
+            math.ceil(error.extra.get("retry_after_s", RETRY_AFTER_S))
+        )
+    elif error.status == errors.Unauthorized.status:
+        refused = ', error="invalid_token"' if "Authorization" in request.headers else ""
+        response.headers["WWW-Authenticate"] = f'Bearer realm="distroml"{refused}'
     return response
 
 

@@ -16,6 +16,7 @@ from distroml.errors import (
     KeyReused,
     NotFound,
     OutcomeUnknown,
+    PermissionDenied,
     TooManyRequests,
     Unauthorized,
     Unavailable,
@@ -28,35 +29,30 @@ from distroml.http.problems import (
     UNSUPPORTED_EXPECTATION,
     Explanation,
 )
-from distroml.http.table import Route
+from distroml.http.table import Access, Route
 
 Refusal = type[DistroMLError] | Explanation
 """Both have ``status``, ``slug`` and ``title``."""
 
 _ANY = (InvalidRequest, DistroMLError, FORBIDDEN, MISDIRECTED, UNSUPPORTED_EXPECTATION)
 """From the parser, the guards and defects."""
+_WITH_CREDENTIALS = (Unauthorized, PermissionDenied, TooManyRequests, Unavailable)
+"""From ``admission``; the last while the node catches up, and where a read cannot be confirmed."""
 _WITH_BODY = (REQUEST_TIMEOUT, BodyTooLarge, UnsupportedMedia, InvalidSpec)
 """From ``limits.read_body`` and ``limits.read_nothing``."""
 _WITH_LOG = (Unavailable, OutcomeUnknown, Conflict, InvalidSpec)
 """From a proposal: it may find no leader, be refused, or not fit into the log."""
 
 
-def refusals(route: Route, *, authenticated: bool) -> tuple[Refusal, ...]:
-    """All that may be refused at ``route``, in no order.
-
-    Args:
-        authenticated: whether the server asks for credentials.
-    """
-    is_stream = not route.gated and not route.head
+def refusals(route: Route) -> tuple[Refusal, ...]:
+    """All that may be refused at ``route``, in no order. A cluster can get accounts while its nodes run."""
     found: list[Refusal] = [*_ANY, *route.errors]
-    if authenticated:
-        found.append(Unauthorized)
+    if route.access is not Access.PUBLIC:
+        found += _WITH_CREDENTIALS
     if "{" in route.path:
         found.append(NotFound)
-    if route.gated or is_stream:
+    if not route.probe:
         found.append(TooManyRequests)
-    if route.path.startswith("/api/"):
-        found.append(Unavailable)  # while it catches up, and where a read cannot be confirmed
     if route.method != "GET":
         found += _WITH_BODY
     if route.write or route.proposes:

@@ -6,7 +6,6 @@ exist, and none is served that the document leaves out.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
@@ -16,12 +15,15 @@ import msgspec
 from aiohttp import web
 from msgspec import Struct
 
-from distroml.accounts import ANYBODY, Caller, Role
+from distroml.accounts import Caller, Role
+from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, NotFound, PermissionDenied
 from distroml.http import limits
-from distroml.http.limits import Gate, HttpSettings, Query
+from distroml.http.closing import Closing, LastingRequests
+from distroml.http.limits import HttpSettings, Query
 from distroml.http.services import Services
 from distroml.http.telemetry import Telemetry
+from distroml.http.throttling import Gate, Share
 from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.history.newest import Newest
@@ -35,6 +37,8 @@ class Access(StrEnum):
     """
 
     PUBLIC = "public"
+    AUTHENTICATED = "authenticated"
+    """Valid credentials, with or without a role."""
     READ = "read"
     SUBMIT = "submit"
     ADMIN = "admin"
@@ -42,17 +46,36 @@ class Access(StrEnum):
     """The role admin in all projects."""
 
 
+class Shared(Struct, frozen=True, kw_only=True):
+    """What all requests of one server share."""
+
+    requests: Gate
+    streams: Gate
+    lasting: LastingRequests
+    telemetry: Telemetry
+    openapi: bytes
+
+
 class Call(Struct, frozen=True):
     """One request in the hands of a handler."""
 
     request: web.Request
     services: Services
-    streams: Gate
-    telemetry: Telemetry
-    openapi: bytes
-    closing: asyncio.Event
-    """Set once the node shuts down."""
-    caller: Caller = ANYBODY
+    """The node as the caller may see it (``scope``)."""
+    shared: Shared
+    caller: Caller
+    address: str
+    """The client's, also behind a trusted proxy."""
+
+    @property
+    def streams(self) -> Share:
+        """The caller's share of the node's streams."""
+        return Share(self.shared.streams, self.caller.subject)
+
+    @property
+    def closing(self) -> Closing:
+        """Set once the node shuts down, or the caller's credentials are no longer accepted."""
+        return self.shared.lasting.closing(self.request, self.caller)
 
     @property
     def settings(self) -> HttpSettings:
@@ -92,6 +115,8 @@ class Route(Struct, frozen=True, kw_only=True):
     answers: tuple[Answer, ...]
     tag: str
     access: Access
+    parameters: dict[str, Any] = {}
+    """Types of the parameters in the path, for the description; those left out are strings."""
     query: type[Query] = Query
     body: Any = None
     """Struct of the JSON request body."""
@@ -107,6 +132,8 @@ class Route(Struct, frozen=True, kw_only=True):
     """The handler's own errors; ``refusals`` adds what may be refused around its handler."""
     gated: bool = True
     """Counts against ``requests_max``; probes and streams do not."""
+    probe: bool = False
+    """For monitoring: answered while the node is behind or cut off, and however much its address sends."""
     head: bool = True
     """A GET also answers HEAD."""
 
@@ -155,15 +182,21 @@ def project_of(call: Call, role: Role, named: str | None) -> str:
             )
         return own[0]
     name = named or DEFAULT_PROJECT
+    check_project_role(caller, role, name, state)
+    return name
+
+
+def check_project_role(caller: Caller, role: Role, name: str, state: ClusterState) -> None:
+    """Raises as ``project_of``, unless the caller has ``role`` in that project."""
     if state.project(name) is None or not caller.may(Role.READ, name):
         raise NotFound(
-            f"There is no project '{name}'; 'distroml project ls' lists yours.", field="project"
+            f"There is no project '{name[:100]}'; 'distroml project ls' lists yours.",
+            field="project",
         )
     if not caller.may(role, name):
         raise PermissionDenied(
             f"This needs the role '{role}' in project '{name}'; ask its administrator."
         )
-    return name
 
 
 async def newest_of(call: Call, job: Job, *, one_of_many: bool = False) -> Newest:

@@ -5,7 +5,7 @@ Labels are bounded: route names instead of paths, active jobs only, registered n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from prometheus_client import (
     CollectorRegistry,
@@ -14,11 +14,12 @@ from prometheus_client import (
     generate_latest,
 )
 from prometheus_client import Counter as HttpCounter
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from distroml.http import views
 from distroml.http.services import Services
+from distroml.http.throttling import Gate, RateLimit
 from distroml.model import NodeStatus
 
 MAX_JOBS = 256
@@ -33,7 +34,7 @@ _STEP_PARTS = ("step", "data", "compute", "communication", "idle")
 class Telemetry:
     """The registry of one node's HTTP server."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, throttles: Sequence[Gate | RateLimit]) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]  # start times of series: a third more lines that nobody reads
         self._registry = CollectorRegistry()
         self._requests = HttpCounter(
@@ -50,6 +51,7 @@ class Telemetry:
             registry=self._registry,
         )
         self._registry.register(_ClusterFacts(services))
+        self._registry.register(_NodeCounts(services, throttles))
         self._registry.register(services.tally)
 
     def answered(self, method: str, route: str, code: int, duration_s: float | None) -> None:
@@ -63,6 +65,25 @@ class Telemetry:
         return generate_latest(self._registry)
 
 
+def scoped_exposition(services: Services) -> bytes:
+    """The metrics for a member of some projects: without the counts to which other projects contribute."""
+    return generate_latest(_ClusterFacts(services))
+
+
+class _NodeCounts(Collector):
+    def __init__(self, services: Services, throttles: Sequence[Gate | RateLimit]) -> None:
+        self._services, self._throttles = services, throttles
+
+    def collect(self) -> Iterator[Metric]:
+        refused = CounterMetricFamily(
+            "distroml_http_throttled_total", "Requests refused with 429.", labels=("limit",)
+        )
+        for throttle in self._throttles:
+            refused.add_metric((throttle.what,), throttle.refused)
+        yield refused
+        yield from _counters(self._services)
+
+
 class _ClusterFacts(Collector):
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -74,7 +95,6 @@ class _ClusterFacts(Collector):
         yield from _raft(self._services)
         yield from _nodes(self._services)
         yield from _jobs(self._services)
-        yield from _counters(self._services)
 
 
 def _raft(services: Services) -> Iterator[Metric]:

@@ -145,7 +145,7 @@ async def test_cancel_that_comes_too_late_removes_nothing(api: Api, only: str) -
     node.hold = asyncio.Event()
     path, headers = f"/api/jobs/{job_id}{only}", {"Idempotency-Key": "cancel-once"}
     deleting = asyncio.create_task(api.call("DELETE", path, headers=headers))
-    await until(lambda: api.server._requests.inside, "the request reached the handler")
+    await until(lambda: api.server.shared.requests.inside, "the request reached the handler")
     finish(node, job_id)
     node.hold.set()
     for reply in (await deleting, await api.call("DELETE", path, headers=headers)):
@@ -176,11 +176,6 @@ async def test_what_a_delete_is_meant_to_do_is_part_of_the_request(api: Api) -> 
     await api.call("DELETE", f"/api/jobs/{job_id}?only=cancel", headers=headers)
     other = await api.call("DELETE", f"/api/jobs/{job_id}?only=remove", headers=headers)
     assert (other.status, other.json["type"]) == (422, "/problems/idempotency-key-reused")
-
-
-async def test_the_dashboard_only_cancels(api: Api) -> None:
-    page = (await api.get("/")).body.decode()
-    assert page.count('"DELETE"') == page.count("?only=cancel") == 1
 
 
 def finish(node: MemoryNode, job_id: str) -> None:

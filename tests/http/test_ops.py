@@ -6,7 +6,6 @@ import asyncio
 import errno
 import logging
 import re
-from typing import Any
 
 import msgspec
 import pytest
@@ -127,7 +126,7 @@ def test_exposition_is_valid() -> None:
         node.register("a")
         node.run(node.submit())
         server = HttpServer(node)
-        families = text_string_to_metric_families(server._telemetry.exposition().decode())
+        families = text_string_to_metric_families(server.shared.telemetry.exposition().decode())
         names = [family.name for family in families]
         assert len(names) == len(set(names))
 
@@ -183,32 +182,13 @@ async def test_a_full_table_of_files_is_no_defect(
     assert "Traceback" not in caplog.text
 
 
-async def test_authentication_seam() -> None:
-    async def nobody(request: Any) -> None:
-        raise errors.Unauthorized("Send a token.")
-
-    node = MemoryNode()
-    server = HttpServer(node, authenticate=nobody)
-    host, port = await server.start("127.0.0.1", 0)
-    try:
-        import aiohttp
-
-        async with aiohttp.ClientSession() as http:
-            reply = await http.get(f"http://{host}:{port}/api/jobs")
-            assert reply.status == 401
-            assert (await reply.json(content_type=None))["type"] == "/problems/unauthorized"
-        assert undocumented(server, {("GET", "/api/jobs", 401)}) == []
-    finally:
-        await server.stop()
-
-
 async def test_too_many_requests_are_429_and_probes_still_answered() -> None:
     node = MemoryNode(HttpSettings(requests_max=2))
     node.register("a")
     node.hold = asyncio.Event()
     async with served(node) as api, asyncio.timeout(WAIT_S):
         held = [asyncio.create_task(api.call("POST", "/api/jobs", json=SPEC)) for _ in range(2)]
-        await until(lambda: api.server._requests.inside == 2, "both requests are held")
+        await until(lambda: api.server.shared.requests.inside == 2, "both requests are held")
         refused = await api.get("/api/jobs")
         assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
         assert (await api.get("/health")).status == 200
@@ -301,16 +281,3 @@ async def test_answers_fit_their_own_schemas(api: Api) -> None:
         msgspec.json.decode(reply.body, type=answer.body)
         checked += 1
     assert checked == 16
-
-
-async def test_dashboard_is_one_page_that_loads_nothing_else(api: Api) -> None:
-    reply = await api.get("/")
-    assert (reply.status, reply.headers["Content-Type"]) == (200, "text/html; charset=utf-8")
-    policy = reply.headers["Content-Security-Policy"]
-    assert "default-src 'none'" in policy
-    assert "unsafe-inline" not in policy
-    page = reply.body.decode()
-    assert not re.findall(r"""(?:src|href)=["'](?!#|data:)""", page), "it loads something"
-    assert "http://" not in re.sub(r"http://www\.w3\.org/\S+", "", page)
-    assert " style=" not in page, "the policy forbids inline style attributes"
-    assert not re.findall(r"\son\w+=", page), "the policy forbids inline handlers"

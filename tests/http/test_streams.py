@@ -281,7 +281,7 @@ async def test_slow_reader_is_dropped_and_nobody_waits_for_it() -> None:
                 node.history.add(job_id, log_line("x" * 200_000))
             fast = await read(socket, lines + 1)
             assert len(fast) == lines + 1
-            await until(lambda: api.server._streams.inside == 1, "the slow reader is dropped")
+            await until(lambda: api.server.shared.streams.inside == 1, "the slow reader is dropped")
             reply = await api.get(f"/api/jobs/{job_id}")
             assert reply.status == 200
             node.history.add(job_id, log_line("still live"))
@@ -306,7 +306,7 @@ async def handshake(api: Api, job_id: str) -> sockets.socket:
         "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
     )
     await loop.sock_sendall(raw, request.encode())
-    await until(lambda: api.server._streams.inside, "the stream is open")
+    await until(lambda: api.server.shared.streams.inside, "the stream is open")
     return raw
 
 
@@ -332,7 +332,7 @@ async def test_dropped_reader_that_wakes_up_in_time_is_told_why() -> None:
         raw = await handshake(api, job_id)
         for _ in range(40):
             node.history.add(job_id, log_line("x" * 200_000))
-        await until(lambda: not api.server._streams.inside, "the stream's place is free")
+        await until(lambda: not api.server.shared.streams.inside, "the stream's place is free")
         text = await drain(raw)
     assert b"slow reader" in text
 
@@ -347,7 +347,7 @@ async def test_streams_are_limited() -> None:
             await read(socket, 1)
             refused = await api.get(f"/api/jobs/{job_id}/events")
             assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
-        await until(lambda: not api.server._streams.inside, "the stream's place is free")
+        await until(lambda: not api.server.shared.streams.inside, "the stream's place is free")
         async with api.http.ws_connect(url) as socket:
             await read(socket, 1)
 
@@ -390,8 +390,8 @@ async def test_client_that_leaves_frees_its_place(api: Api) -> None:
     job_id = running(api.node)
     async with api.http.ws_connect(f"{api.base}/api/jobs/{job_id}/stream") as socket:
         await read(socket, 1)
-        assert api.server._streams.inside == 1
-    await until(lambda: not api.server._streams.inside, "the stream's place is free")
+        assert api.server.shared.streams.inside == 1
+    await until(lambda: not api.server.shared.streams.inside, "the stream's place is free")
     assert not api.node.events._wakes.jobs
 
 
@@ -430,7 +430,7 @@ async def test_shutdown_ends_server_sent_events() -> None:
     async with served(node) as api:
         job_id = running(node)
         reading = asyncio.create_task(api.get(f"/api/jobs/{job_id}/events"))
-        await until(lambda: api.server._streams.inside, "the stream is open")
+        await until(lambda: api.server.shared.streams.inside, "the stream is open")
         async with asyncio.timeout(WAIT_S):
             await api.server.stop()
             reply = await reading

@@ -20,10 +20,8 @@ from msgspec.structs import replace
 
 from distroml.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckpoint
 from distroml.errors import (
-    UNDECODABLE,
     Conflict,
     CorruptCheckpoint,
-    InvalidRequest,
     NotFound,
     StoreError,
     Unavailable,
@@ -35,8 +33,8 @@ from distroml.http.attachments import attachment, send
 from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
-from distroml.http.routes.jobs import accepted, replayed, write_of
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.writes import body_as, proposed, replayed, write_of
 from distroml.model import Checkpoint, Job
 from distroml.runtime.checkpoint.examination import Found
 from distroml.spec import Checkpointing, JobSpec
@@ -184,7 +182,7 @@ async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
     """Have a running job save a checkpoint at the next step boundary; it is committed once ``saved_request`` says so."""
     await limits.read_nothing(call.request, call.settings)
     command = RequestCheckpoint(**write_of(call, "POST", "/checkpoint"))
-    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    outcome = await proposed(call, command)
     job = job_of(call)
     facts = job_views.facts_of(call.services.observed())
     answer = views.SaveRequestView(
@@ -204,7 +202,7 @@ async def remove_checkpoint(call: Call, query: Query) -> web.StreamResponse:
     await limits.read_nothing(call.request, call.settings)
     step = _step(call)
     command = RemoveCheckpoint(**write_of(call, "DELETE", f"/checkpoints/{step}"), step=step)
-    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    outcome = await proposed(call, command)
     return web.Response(status=204, headers=replayed(outcome))
 
 
@@ -214,14 +212,7 @@ async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
     For when all data directories of a cluster are lost: ``init_from`` can then use them. Repeating it adds what is
     new. A job that this cluster knows as its own is left as it is.
     """
-    body = await limits.read_body(call.request, call.settings)
-    try:
-        wanted = msgspec.json.decode(body, type=ImportRequest)
-    except msgspec.ValidationError as error:
-        text, _, where = str(error).partition(" - at `$.")
-        raise InvalidRequest(f"{text}.", field=where.rstrip("`") or None) from None
-    except UNDECODABLE as error:
-        raise InvalidRequest(f"The body is not JSON: {error}.") from None
+    wanted = await body_as(call, ImportRequest)
     parse_store(wanted.store, "store")
     return await patient_answer(call, _import(call, wanted))
 

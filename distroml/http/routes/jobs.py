@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-import hashlib
 import secrets
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from aiohttp import web
@@ -19,6 +18,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from distroml import levels
+from distroml.accounts import Role
 from distroml.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering, SubmitJob
 from distroml.consensus.state import ClusterState
 from distroml.errors import (
@@ -33,16 +33,25 @@ from distroml.errors import (
 )
 from distroml.http import limits, views
 from distroml.http.limits import Query, Read
-from distroml.http.problems import from_outcome
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, newest_of
+from distroml.http.table import (
+    Access,
+    Answer,
+    Call,
+    Route,
+    job_of,
+    json_response,
+    newest_of,
+    project_of,
+)
+from distroml.http.writes import accepted, proposed, replayed, request_digest, write_of
 from distroml.model import STOPPED, Job, JobStatus
+from distroml.projects import DEFAULT_PROJECT
 from distroml.spec import JobSpec, parse_spec
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
 MAX_SHOWN = 5
 """Jobs that a refusal names."""
-REPLAYED_HEADER = "Idempotent-Replayed"
 
 
 class ListQuery(Read, frozen=True, kw_only=True):
@@ -81,15 +90,21 @@ class DeleteQuery(Query, frozen=True, kw_only=True):
 
 async def submit(call: Call, query: Query) -> web.StreamResponse:
     """Queue a job; the same key and specification answer with the job made the first time."""
-    key = limits.idempotency_key(call.request)
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest("The body is empty; send a job specification as a JSON object.")
-    spec = parse_spec(body)
-    named, unknown = _with_origin(call.services.state(), spec)
+    return await submit_spec(call, parse_spec(body))
+
+
+async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
+    """Queue a job in the project that the caller means."""
+    # Clients send all fields, so the default cannot be told from no choice.
+    chosen = None if spec.project == DEFAULT_PROJECT else spec.project
+    placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
+    named, unknown = _with_origin(call.services.state(), placed)
     command = SubmitJob(
-        key=key,
-        request_sha256=_digest("POST /api/jobs", bytes_of(spec)),
+        key=limits.idempotency_key(call.request),
+        request_sha256=request_digest("POST /api/jobs", bytes_of(spec)),
         job_id=f"job-{secrets.token_hex(8)}",
         run_id=f"run-{secrets.token_hex(8)}",
         spec=named,
@@ -137,7 +152,7 @@ async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse
     """Cancel an active job (202) or forget a finished one (204); with ``only`` never the other of the two."""
     await limits.read_nothing(call.request, call.settings)
     command = _deletion(call, query.only)
-    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    outcome = await proposed(call, command)
     left = call.services.state().jobs.get(call.job_id)
     if left is None:
         return web.Response(status=204, headers=replayed(outcome))
@@ -231,40 +246,10 @@ async def _job_response(
     return response
 
 
-def accepted(outcome: Outcome) -> Outcome:
-    """The outcome of a write. Raises the error that it stands for where it was refused."""
-    if outcome.error:
-        raise from_outcome(outcome.error, outcome.detail)
-    return outcome
-
-
-def replayed(outcome: Outcome | None) -> dict[str, str]:
-    """The header that marks a replayed request."""
-    return {REPLAYED_HEADER: "true"} if outcome is not None and outcome.replayed else {}
-
-
-def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
-    """What a command about one job takes from a request without a body.
-
-    Args:
-        path: the part after the job's path.
-    """
-    return {
-        "key": limits.idempotency_key(call.request),
-        "request_sha256": _digest(f"{method} /api/jobs/{call.job_id}{path}"),
-        "job_id": call.job_id,
-    }
-
-
 def bytes_of(spec: JobSpec) -> bytes:
     """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
     another one."""
     return msgspec.json.encode(levels.sparing(spec), order="deterministic")
-
-
-def _digest(what: str, body: bytes = b"") -> str:
-    """The request digest that a repeated Idempotency-Key must match."""
-    return hashlib.sha256(what.encode() + b"\n" + body).hexdigest()
 
 
 def _statuses(given: tuple[str, ...]) -> frozenset[str]:

@@ -1,23 +1,18 @@
-"""Operations: health, readiness, Prometheus metrics, the API's own description, problem types, the dashboard."""
+"""Operations: health, readiness, Prometheus metrics, the API's own description, problem types."""
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import re
-from functools import cache
-from importlib import resources
-
 from aiohttp import web
 
+from distroml.accounts import ALL_PROJECTS, Role
 from distroml.errors import NotFound, Unavailable
 from distroml.http import problems
 from distroml.http.cluster_views import HealthView, ReadyView
 from distroml.http.limits import Query
 from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.telemetry import scoped_exposition
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
 async def get_health(call: Call, query: Query) -> web.StreamResponse:
@@ -52,14 +47,17 @@ async def get_ready(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
-    """Prometheus text format."""
-    body = call.telemetry.exposition()
+    """Prometheus text format. Counts over all projects need a role in all of them."""
+    if call.caller.may(Role.READ, ALL_PROJECTS):
+        body = call.shared.telemetry.exposition()
+    else:
+        body = scoped_exposition(call.services)
     return web.Response(body=body, headers={"Content-Type": EXPOSITION_TYPE})
 
 
 async def get_openapi(call: Call, query: Query) -> web.StreamResponse:
     """The description of this API."""
-    return web.Response(body=call.openapi, content_type="application/json")
+    return web.Response(body=call.shared.openapi, content_type="application/json")
 
 
 async def get_problem(call: Call, query: Query) -> web.StreamResponse:
@@ -69,37 +67,6 @@ async def get_problem(call: Call, query: Query) -> web.StreamResponse:
     if slug not in known:
         raise NotFound(f"There is no problem type '{slug[:100]}'; there are: {', '.join(known)}.")
     return json_response(known[slug])
-
-
-async def get_dashboard(call: Call, query: Query) -> web.StreamResponse:
-    """The dashboard: one page that needs nothing from elsewhere."""
-    page, policy = dashboard()
-    return web.Response(
-        body=page,
-        content_type="text/html",
-        charset="utf-8",
-        headers={
-            "Content-Security-Policy": policy,
-            "Referrer-Policy": "no-referrer",
-            "Cache-Control": "no-cache",
-        },
-    )
-
-
-@cache
-def dashboard() -> tuple[bytes, str]:
-    """The page and a Content-Security-Policy that lets exactly its own script and style run."""
-    text = resources.files("distroml.http").joinpath("static/index.html").read_text("utf-8")
-    hashes: dict[str, list[str]] = {"script": [], "style": []}
-    for match in _INLINE.finditer(text):
-        digest = hashlib.sha256(match.group(2).encode()).digest()
-        hashes[match.group(1)].append(f"'sha256-{base64.b64encode(digest).decode()}'")
-    policy = (
-        "default-src 'none'; connect-src 'self'; img-src data:; base-uri 'none'; "
-        "form-action 'none'; frame-ancestors 'none'; "
-        f"script-src {' '.join(hashes['script'])}; style-src {' '.join(hashes['style'])}"
-    )
-    return text.encode(), policy
 
 
 ROUTES = (
@@ -113,6 +80,7 @@ ROUTES = (
         handler=get_health,
         answers=(Answer(200, "Health", HealthView),),
         gated=False,
+        probe=True,
     ),
     Route(
         method="GET",
@@ -125,6 +93,7 @@ ROUTES = (
         answers=(Answer(200, "Ready", ReadyView),),
         errors=(Unavailable,),
         gated=False,
+        probe=True,
     ),
     Route(
         method="GET",
@@ -136,6 +105,7 @@ ROUTES = (
         handler=get_metrics,
         answers=(Answer(200, "Metrics", content_type="text/plain"),),
         gated=False,
+        probe=True,
     ),
     Route(
         method="GET",
@@ -156,15 +126,5 @@ ROUTES = (
         access=Access.PUBLIC,
         handler=get_problem,
         answers=(Answer(200, "Explanation", problems.Explanation),),
-    ),
-    Route(
-        method="GET",
-        path="/",
-        name="getDashboard",
-        summary="The dashboard",
-        tag="operations",
-        access=Access.PUBLIC,
-        handler=get_dashboard,
-        answers=(Answer(200, "HTML page", content_type="text/html"),),
     ),
 )

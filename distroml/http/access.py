@@ -1,0 +1,50 @@
+"""Whether a caller's roles allow a route. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from distroml.accounts import ALL_PROJECTS, Caller, Role
+from distroml.consensus.state import ClusterState
+from distroml.errors import PermissionDenied
+from distroml.http.table import Access, check_project_role
+
+_ROLES = {Access.READ: Role.READ, Access.SUBMIT: Role.SUBMIT, Access.ADMIN: Role.ADMIN}
+
+
+def absent_job(caller: Caller, path: Mapping[str, str], state: ClusterState) -> str | None:
+    """The id in the path, if it is of no job that the caller may read."""
+    job_id = path.get("job_id")
+    if job_id is None:
+        return None
+    job = state.jobs.get(job_id)
+    return None if job is not None and caller.may(Role.READ, job.project) else job_id
+
+
+def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: ClusterState) -> None:
+    """Refuse what the caller's roles do not allow. An absent job is left to the handler, which will not find it.
+
+    Args:
+        path: the parameters in the request's path.
+
+    Raises:
+        PermissionDenied: the role is too low.
+        NotFound: the path names a project of which the caller is no member.
+    """
+    if access is Access.CLUSTER_ADMIN and not caller.may(Role.ADMIN, ALL_PROJECTS):
+        raise PermissionDenied(
+            "This needs the role 'admin' in all projects; ask an administrator of the cluster."
+        )
+    role = _ROLES.get(access)
+    if role is None:
+        return
+    if "project" in path:
+        check_project_role(caller, role, path["project"], state)
+    elif "job_id" in path:
+        job = state.jobs.get(path["job_id"])
+        if job and not caller.may(role, job.project) and caller.may(Role.READ, job.project):
+            check_project_role(caller, role, job.project, state)
+    elif not any(held.includes(role) for held in caller.roles.values()):
+        raise PermissionDenied(
+            f"This needs the role '{role}', which you have in no project; ask an administrator."
+        )

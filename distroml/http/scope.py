@@ -1,0 +1,126 @@
+"""A node as one caller may see it. Handlers get no other, so one that forgets to filter reveals nothing.
+
+Nothing is copied: finding one job costs the same however many there are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from distroml.accounts import ALL_PROJECTS, Caller
+from distroml.commands import AnyCommand, Outcome, Requested, Write
+from distroml.consensus.state import ClusterState
+from distroml.errors import NotFound
+from distroml.http.services import ObservedNode, Services
+from distroml.reports import NodeReport
+
+_V = TypeVar("_V")
+
+
+class ScopedServices:
+    """``Services`` for one request. Members that take a job, or know nothing of projects, are the node's own.
+
+    Args:
+        absent_job: the path's job, if it is missing or in a foreign project. Nothing is proposed then.
+    """
+
+    __slots__ = ("_absent_job", "_address", "_caller", "_node")
+
+    def __init__(
+        self, node: Services, caller: Caller, address: str, absent_job: str | None = None
+    ) -> None:
+        self._node, self._caller, self._address = node, caller, address
+        self._absent_job = absent_job
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._node, name)
+
+    def state(self) -> ClusterState:
+        whole, roles = self._node.state(), self._caller.roles
+        if ALL_PROJECTS in roles:
+            return whole
+        fields = asdict(whole)
+        fields["jobs"] = _Filtered(whole.jobs, lambda _, job: job.spec.project in roles)
+        fields["projects"] = _Filtered(whole.projects, lambda name, _: name in roles)
+        return _ScopedState(**fields, cluster_slots_used=whole.slots_used)
+
+    def observed(self) -> Mapping[str, ObservedNode]:
+        observed = self._node.observed()
+        if ALL_PROJECTS in self._caller.roles:
+            return observed
+        return {name: self._with_own_workers(node) for name, node in observed.items()}
+
+    def waiting(self) -> Mapping[str, str]:
+        return _Filtered(self._node.waiting(), lambda job_id, _: self._sees(job_id))
+
+    async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
+        """As the node's, in the caller's name and with idempotency keys that are the caller's own."""
+        caller = self._caller
+        if isinstance(command, Requested):
+            command = replace(command, by=caller.actor(self._address))
+        # No key has a space, so no caller can spell another's.
+        prefix = f"{caller.subject} " if caller.subject else ""
+        if isinstance(command, Write) and command.key is not None:
+            command = replace(command, key=prefix + command.key)
+        if self._absent_job is not None:
+            return _without_job(self._node.state(), command, self._absent_job)
+        outcome = await self._node.propose(command, timeout_s)
+        return replace(outcome, detail=outcome.detail.replace(f"'{prefix}", "'", 1))
+
+    def _sees(self, job_id: str) -> bool:
+        job, roles = self._node.state().jobs.get(job_id), self._caller.roles
+        return ALL_PROJECTS in roles or (job is not None and job.project in roles)
+
+    def _with_own_workers(self, node: ObservedNode) -> ObservedNode:
+        if not node.report.workers:
+            return node
+        own = tuple(fact for fact in node.report.workers if self._sees(fact.job_id))
+        return _Observed(replace(node.report, workers=own), node.age_s, node.connected)
+
+
+def _without_job(state: ClusterState, command: AnyCommand, job_id: str) -> Outcome:
+    """The outcome of a write to a job that is not there. It may be the retry of the write that removed it."""
+    if isinstance(command, Write):
+        first = state.keys.get(command.key or "")
+        if first is not None and first.request_sha256 == command.request_sha256:
+            return replace(first.outcome, replayed=True)
+    return Outcome(state.index, NotFound.slug, f"There is no job '{job_id}'.")
+
+
+class _ScopedState(ClusterState, frozen=True, kw_only=True):
+    cluster_slots_used: Callable[..., dict[str, int]]
+
+    def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
+        """Of all projects: a slot that another one uses is not free."""
+        return self.cluster_slots_used(but_for=but_for)
+
+
+class _Observed(Struct, frozen=True):
+    report: NodeReport
+    age_s: float
+    connected: bool
+
+
+class _Filtered(Mapping[str, _V]):
+    """The entries of a mapping that pass a test."""
+
+    __slots__ = ("_passes", "_whole")
+
+    def __init__(self, whole: Mapping[str, _V], passes: Callable[[str, _V], bool]) -> None:
+        self._whole, self._passes = whole, passes
+
+    def __getitem__(self, key: str) -> _V:
+        value = self._whole[key]
+        if not self._passes(key, value):
+            raise KeyError(key)
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return (key for key, value in self._whole.items() if self._passes(key, value))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)

@@ -1,0 +1,97 @@
+"""Limits that callers share: how many requests at once, and how many a second. Both refuse, and never queue."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+
+from msgspec import Struct
+
+from distroml.errors import TooManyRequests
+
+BURST_S = 10.0
+"""A caller that has been quiet may use the requests of this many seconds at once."""
+MAX_BUCKETS = 16_384
+"""Beyond these, the caller that has been quiet longest is forgotten."""
+
+
+class RateLimit:
+    """A token bucket for each key.
+
+    Args:
+        what: what a key stands for, such as "address".
+        per_s: requests a second; 0: no limit.
+    """
+
+    def __init__(self, what: str, per_s: float) -> None:
+        self.what = what
+        self.refused = 0
+        self._per_s = per_s
+        self._burst = max(1.0, per_s * BURST_S)
+        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
+        """How many requests were left, and when."""
+
+    def take(self, key: str, now_s: float) -> None:
+        """Count a request. Raises TooManyRequests, which does not count as one."""
+        if not self._per_s:
+            return
+        left, then_s = self._buckets.pop(key, None) or (self._burst, now_s)
+        left = min(self._burst, left + (now_s - then_s) * self._per_s)
+        self._buckets[key] = (left - 1 if left >= 1 else left, now_s)
+        if len(self._buckets) > MAX_BUCKETS:
+            self._buckets.popitem(last=False)
+        if left < 1:
+            self.refused += 1
+            wait_s = math.ceil((1 - left) / self._per_s)
+            raise TooManyRequests(
+                f"This {self.what} sends more than {self._per_s:g} requests a second, the node's "
+                f"--{self.what}-rate-limit; nothing was done. Try again in {wait_s} s.",
+                retry_after_s=wait_s,
+            )
+
+
+class Gate:
+    """A concurrency limit. A caller gets a place only while more are free than it holds, so it never has them all."""
+
+    def __init__(self, what: str, most: int) -> None:
+        self.what = what
+        self.refused = 0
+        self.inside = 0
+        self._most = most
+        self._held: dict[str, int] = {}
+
+    def acquire(self, subject: str) -> None:
+        """Take a place; callers without a subject cannot be told apart. Raises TooManyRequests."""
+        held, free = self._held.get(subject, 0), self._most - self.inside
+        if free <= (held if subject else 0):
+            self.refused += 1
+            reached = (
+                f"You have {held} {self.what} open at this node, which is your share"
+                if free
+                else f"This node already serves {self._most} {self.what}, which is its limit"
+            )
+            raise TooManyRequests(f"{reached}; try again shortly or at another node.")
+        self.inside += 1
+        self._held[subject] = held + 1
+
+    def release(self, subject: str) -> None:
+        self.inside -= 1
+        if held := self._held.pop(subject) - 1:
+            self._held[subject] = held
+
+
+class Share(Struct, frozen=True, gc=False):
+    """One caller's way through a gate."""
+
+    gate: Gate
+    subject: str
+
+    def enter(self) -> Share:
+        """A context that holds a place. Entering it raises TooManyRequests if there is none."""
+        return self
+
+    def __enter__(self) -> None:
+        self.gate.acquire(self.subject)
+
+    def __exit__(self, *exception: object) -> None:
+        self.gate.release(self.subject)
