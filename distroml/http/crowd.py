@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
 import msgspec
 from msgspec.structs import replace
 
-from distroml.errors import Unavailable
+from distroml.errors import DistroMLError, Unavailable
 from distroml.http.limits import HttpSettings
 from distroml.http.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, new_request_id
 
@@ -25,21 +27,31 @@ def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
 
 def refusal(most: int) -> bytes:
     """A complete HTTP response for a connection over the limit, whatever its request."""
+    return raw_response(
+        Unavailable(
+            f"This node already serves {most} connections, which is its limit; nothing was done. "
+            "Try again shortly or at another node."
+        )
+    )
+
+
+def raw_response(error: DistroMLError) -> bytes:
+    """A complete HTTP response for a connection whose request will not be read."""
     problem = Problem(
-        type=f"/problems/{Unavailable.slug}",
-        title=Unavailable.title,
-        status=Unavailable.status,
-        detail=f"This node already serves {most} connections, which is its limit; nothing was done. "
-        "Try again shortly or at another node.",
+        type=f"/problems/{error.slug}",
+        title=error.title,
+        status=error.status,
+        detail=error.detail,
         instance="",
         request_id=new_request_id(),
     )
     body = msgspec.json.encode(problem)
+    retry = f"Retry-After: {RETRY_AFTER_S}\r\n" if isinstance(error, Unavailable) else ""
     head = (
-        f"HTTP/1.1 {Unavailable.status} Service Unavailable\r\n"
+        f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n"
         f"Content-Type: {PROBLEM_TYPE}\r\n"
         f"Content-Length: {len(body)}\r\n"
-        f"Retry-After: {RETRY_AFTER_S}\r\n"
+        f"{retry}"
         "Cache-Control: no-store\r\n"
         "Connection: close\r\n\r\n"
     )

@@ -45,13 +45,7 @@ _SECURITY_SCHEMES = {
     "token": {
         "type": "http",
         "scheme": "bearer",
-        "description": "A token of the cluster, or a JWT of its OpenID Connect provider.",
-    },
-    "session": {
-        "type": "apiKey",
-        "in": "cookie",
-        "name": "distroml_session",
-        "description": "What POST /api/session gives a browser.",
+        "description": "A token of the cluster, or a JWT of its OpenID Connect provider. A browser exchanges it for a cookie with POST /api/session.",
     },
 }
 _PROBLEM_HEADERS = {401: "WWW-Authenticate", 429: "Retry-After"}

@@ -7,8 +7,6 @@ command to propose. A retry under the same ``Idempotency-Key`` gets the first ou
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import secrets
 from typing import Annotated, Literal
 
@@ -32,6 +30,7 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http import limits, views
+from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
 from distroml.http.table import (
     Access,
@@ -52,22 +51,6 @@ JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
 MAX_SHOWN = 5
 """Jobs that a refusal names."""
-
-
-class ListQuery(Read, frozen=True, kw_only=True):
-    """Parameters of the job list."""
-
-    limit: Annotated[int, Meta(ge=1, le=10_000, description="jobs per page")] = 100
-    status: Annotated[
-        tuple[str, ...],
-        Meta(
-            description="a status or a comma list of them; STOPPED means those that are CANCELLED by a request to stop"
-        ),
-    ] = ()
-    name: Annotated[str, Meta(min_length=1, max_length=63)] | None = None
-    cursor: Annotated[str, Meta(max_length=128, description="next_cursor of the last page")] | (
-        None
-    ) = None
 
 
 class DeleteQuery(Query, frozen=True, kw_only=True):
@@ -119,8 +102,8 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     job = call.services.state().jobs.get(job_id)
     if job is None:
         raise NotFound(f"Job '{job_id}' was made by this request and has been removed since.")
-    response = await _job_response(call, job, status=201, outcome=outcome)
-    response.headers["Location"] = f"/api/jobs/{job_id}"
+    response = await job_response(call, job, status=201, outcome=outcome)
+    response.headers["Location"] = f"{call.request.path}/{job_id}"
     return response
 
 
@@ -156,7 +139,7 @@ async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse
     left = call.services.state().jobs.get(call.job_id)
     if left is None:
         return web.Response(status=204, headers=replayed(outcome))
-    return await _job_response(call, left, status=202, outcome=outcome)
+    return await job_response(call, left, status=202, outcome=outcome)
 
 
 def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
@@ -179,7 +162,7 @@ async def stop(call: Call, query: Query) -> web.StreamResponse:
     job = call.services.state().jobs.get(call.job_id)
     if outcome.error != Conflict.slug or job is None or job.outcome != STOPPED:
         accepted(outcome)
-    return await _job_response(call, job_of(call), status=202, outcome=outcome)
+    return await job_response(call, job_of(call), status=202, outcome=outcome)
 
 
 def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]:
@@ -194,19 +177,8 @@ def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]
 
 async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     """Jobs, newest first."""
-    wanted = _statuses(query.status)
-    before = _decode_cursor(query.cursor)
     state = call.services.state()
-    found = [
-        job
-        for job in state.jobs.values()
-        if (before is None or job.submit_index < before)
-        and (not wanted or job.status in wanted or job.outcome in wanted)
-        and (query.name is None or job.name == query.name)
-    ]
-    found.sort(key=lambda job: job.submit_index, reverse=True)
-    page = found[: query.limit]
-    cursor = _encode_cursor(page[-1].submit_index) if len(found) > len(page) else None
+    page, cursor = page_of(call, query)
     facts, now = views.facts_of(call.services.observed()), call.now
     waiting, level = call.services.waiting, call.services.state().level
     parts: list[bytes] = []
@@ -228,15 +200,16 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
 
 async def get_job(call: Call, query: Read) -> web.StreamResponse:
     """One job."""
-    return await _job_response(call, job_of(call))
+    return await job_response(call, job_of(call))
 
 
 # --- shared ------------------------------------------------------------------------------------------------------
 
 
-async def _job_response(
+async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
+    """A job as it stands, also as the answer to a write."""
     facts, newest = views.facts_of(call.services.observed()), await newest_of(call, job)
     view = views.job_view(
         job, facts, newest, call.now, call.services.waiting, call.services.state().level
@@ -250,35 +223,6 @@ def bytes_of(spec: JobSpec) -> bytes:
     """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
     another one."""
     return msgspec.json.encode(levels.sparing(spec), order="deterministic")
-
-
-def _statuses(given: tuple[str, ...]) -> frozenset[str]:
-    names = frozenset(name for part in given for name in part.split(","))
-    known = (*JobStatus, STOPPED)
-    if not names <= frozenset(known):
-        raise InvalidRequest(
-            f"status must be a comma list of: {', '.join(known)}; {','.join(given)[:100]!r} was given.",
-            field="status",
-        )
-    return names
-
-
-def _encode_cursor(submit_index: int) -> str:
-    return base64.urlsafe_b64encode(b"j%d" % submit_index).rstrip(b"=").decode()
-
-
-def _decode_cursor(text: str | None) -> int | None:
-    if text is None:
-        return None
-    try:
-        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-        if raw[:1] != b"j" or not raw[1:].isdigit() or len(raw) > 20:
-            raise ValueError("not a job cursor")
-        return int(raw[1:])
-    except (ValueError, binascii.Error):
-        raise InvalidRequest(
-            "The cursor is not a next_cursor that this API gave out.", field="cursor"
-        ) from None
 
 
 _JOB = Answer(200, "The job", views.JobView)
