@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -25,6 +24,7 @@ from distroml.http.crowd import refusal
 from distroml.http.routes.served import ROUTES
 from distroml.http.services import Services
 from distroml.http.table import Route
+from distroml.http.tls import TlsListener
 
 NODE_HEADER = "X-DistroML-Node"
 REQUEST_ID_HEADER = "X-Request-Id"
@@ -46,10 +46,9 @@ class HttpServer:
         self.shared = self._admission.shared
         self.app = self._application()
         self._runner: _Runner | None = None
+        self._tls: TlsListener | None = None
 
-    async def start(
-        self, host: str, port: int, tls: ssl.SSLContext | None = None
-    ) -> tuple[str, int]:
+    async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen; port 0 takes a free one. Returns the address in use.
 
         Raises:
@@ -67,9 +66,11 @@ class HttpServer:
             max_headers=limits.MAX_HEADERS,
         )
         await self._runner.setup()
-        await web.TCPSite(
-            self._runner, host, port, backlog=settings.backlog, ssl_context=tls
-        ).start()
+        if settings.certificate is not None:
+            assert self._runner.server is not None
+            self._tls = TlsListener(settings.certificate, self._runner.server, settings)
+            return await self._tls.start(host, port)
+        await web.TCPSite(self._runner, host, port, backlog=settings.backlog).start()
         address = self._runner.addresses[0]
         return str(address[0]), int(address[1])
 
@@ -77,6 +78,9 @@ class HttpServer:
         """Stop listening, end streams with 1001, let requests in progress finish for a bounded
         time."""
         self.shared.lasting.stop()
+        if self._tls is not None:
+            await self._tls.stop()
+            self._tls = None
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None

@@ -25,6 +25,8 @@ from distroml.errors import (
 )
 from distroml.http.addresses import Network
 from distroml.misspelt import unknown_field
+from distroml.security.identity_provider import OidcSettings
+from distroml.security.server_certificate import ServerCertificate
 from distroml.text import json_text
 from distroml.text.decoding import Unreadable, decode
 
@@ -88,6 +90,9 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     """Requests from one address; 0: no limit; None: ``ADDRESS_RATE_PER_S`` with accounts, and no limit without."""
     trusted_proxies: tuple[Network, ...] = ()
     """Whose ``X-Forwarded-For`` is believed."""
+    certificate: ServerCertificate | None = None
+    """None: plain HTTP."""
+    oidc: OidcSettings | None = None
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

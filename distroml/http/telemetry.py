@@ -81,6 +81,12 @@ class _NodeCounts(Collector):
         for throttle in self._throttles:
             refused.add_metric((throttle.what,), throttle.refused)
         yield refused
+        if certificate := self._services.settings.certificate:
+            yield GaugeMetricFamily(
+                "distroml_http_certificate_expiry_timestamp_seconds",
+                "When the API's certificate expires.",
+                value=certificate.expires_at,
+            )
         yield from _counters(self._services)
 
 
