@@ -18,6 +18,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from distroml.accounts import Role
 from distroml.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckpoint
 from distroml.errors import (
     Conflict,
@@ -33,11 +34,12 @@ from distroml.http.attachments import attachment, send
 from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
 from distroml.http.writes import body_as, proposed, replayed, write_of
 from distroml.model import Checkpoint, Job
+from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.checkpoint.examination import Found
-from distroml.spec import Checkpointing, JobSpec
+from distroml.spec import Checkpointing, JobSpec, Name
 from distroml.store_urls import parse_store
 
 IMPORT_BATCH_BYTES = 16 * 1024
@@ -70,6 +72,7 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     verify: Annotated[
         bool, Meta(description="read every byte first, and leave out what does not match")
     ] = False
+    project: Annotated[Name, Meta(description="the project that gets the jobs")] = DEFAULT_PROJECT
 
 
 # --- reads -------------------------------------------------------------------------------------------------------
@@ -214,6 +217,7 @@ async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
     """
     wanted = await body_as(call, ImportRequest)
     parse_store(wanted.store, "store")
+    project_of(call, Role.ADMIN, wanted.project)
     return await patient_answer(call, _import(call, wanted))
 
 
@@ -223,7 +227,7 @@ async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
     of_run = sorted(survey.found, key=lambda one: (one.job_id, one.run_id, one.checkpoint.step))
     for (job_id, run_id), group in groupby(of_run, key=lambda one: (one.job_id, one.run_id)):
         if wanted.job in (None, job_id):
-            shown.append(await _import_run(call, wanted.store, job_id, run_id, list(group)))
+            shown.append(await _import_run(call, wanted, job_id, run_id, list(group)))
     unusable = [
         views.UnusableView(directory=one.directory, reason=one.reason)
         for one in survey.unusable
@@ -233,11 +237,13 @@ async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
 
 
 async def _import_run(
-    call: Call, store: str, job_id: str, run_id: str, found: list[Found]
+    call: Call, wanted: ImportRequest, job_id: str, run_id: str, found: list[Found]
 ) -> views.ImportedJobView:
     """One entry per batch; a crash in between is repaired by the next import."""
     at, steps = time.time(), [one.checkpoint.step for one in found]
-    spec = JobSpec(name="imported", checkpointing=Checkpointing(store=store))
+    spec = JobSpec(
+        name="imported", checkpointing=Checkpointing(store=wanted.store), project=wanted.project
+    )
     problem = ""
     for batch in _batches([replace(one.checkpoint, committed_at=at) for one in found]):
         command = ImportCheckpoints(job_id=job_id, run_id=run_id, spec=spec, checkpoints=batch)
@@ -370,6 +376,6 @@ ROUTES = (
         body=ImportRequest,
         answers=(Answer(200, "What was found", views.ImportView),),
         proposes=True,
-        errors=(StoreError,),
+        errors=(NotFound, StoreError),
     ),
 )

@@ -10,6 +10,7 @@ from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, 
 from distroml.http import limits
 from distroml.http.limits import Query
 from distroml.http.patience import patient_answer
+from distroml.http.references import sender_of
 from distroml.http.table import Access, Answer, Call, Route
 from distroml.runtime.blobs.uploads import Upload
 from distroml.spec import JobSpec
@@ -21,7 +22,8 @@ async def offer(call: Call, query: Query) -> web.StreamResponse:
     if not body:
         raise InvalidRequest("The body is empty; send a list of files as a JSON object.")
     _refuse_while_upgrading(call)
-    return await patient_answer(call, call.services.uploads.offer(body))
+    sender = sender_of(call.caller, call.services.state())
+    return await patient_answer(call, call.services.uploads.offer(body, sender))
 
 
 async def upload(call: Call, query: Query) -> web.StreamResponse:
@@ -31,12 +33,13 @@ async def upload(call: Call, query: Query) -> web.StreamResponse:
         raise InvalidRequest(
             "The name in the path must be one that POST /api/code gave.", field="name"
         )
-    received = await uploads.receive(name, limits.body_chunks(call.request, call.settings))
+    sender = sender_of(call.caller, call.services.state())
+    received = await uploads.receive(name, limits.body_chunks(call.request, call.settings), sender)
 
     async def secured() -> Upload:
         # The submit would do it too, but cannot keep its client waiting for as long as large code takes.
         if not received.missing:
-            await uploads.secure(name)
+            await uploads.secure(name, sender=sender)
         return received
 
     return await patient_answer(call, secured())

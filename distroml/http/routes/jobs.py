@@ -27,11 +27,13 @@ from distroml.errors import (
     InvalidTree,
     NotBuilt,
     NotFound,
+    QuotaExceeded,
     StoreError,
 )
 from distroml.http import limits, views
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
+from distroml.http.references import check_store, sender_of, with_origin
 from distroml.http.table import (
     Access,
     Answer,
@@ -49,8 +51,6 @@ from distroml.spec import JobSpec, parse_spec
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
-MAX_SHOWN = 5
-"""Jobs that a refusal names."""
 
 
 class DeleteQuery(Query, frozen=True, kw_only=True):
@@ -84,7 +84,9 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     # Clients send all fields, so the default cannot be told from no choice.
     chosen = None if spec.project == DEFAULT_PROJECT else spec.project
     placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
-    named, unknown = _with_origin(call.services.state(), placed)
+    state = call.services.state()
+    check_store(call.caller, state, placed)
+    named, unknown = with_origin(state, placed)
     command = SubmitJob(
         key=limits.idempotency_key(call.request),
         request_sha256=request_digest("POST /api/jobs", bytes_of(spec)),
@@ -92,8 +94,9 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
         run_id=f"run-{secrets.token_hex(8)}",
         spec=named,
     )
-    if spec.code is not None and not levels.refusal(call.services.state().level, command):
-        await call.services.uploads.secure(spec.code, spec.checkpointing.replicas)
+    if spec.code is not None and not levels.refusal(state.level, command):
+        sender = sender_of(call.caller, state)
+        await call.services.uploads.secure(spec.code, spec.checkpointing.replicas, sender)
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
     if unknown and outcome.error == InvalidSpec.slug:
         raise InvalidSpec(unknown, field="init_from.job")
@@ -105,30 +108,6 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     response = await job_response(call, job, status=201, outcome=outcome)
     response.headers["Location"] = f"{call.request.path}/{job_id}"
     return response
-
-
-def _with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
-    """Resolve a job name in ``init_from.job`` to its id. Also returns the error if it is neither an
-    id nor a unique name.
-
-    That error is reported only if the log refuses the job too, because for a retry the log has the
-    first outcome.
-    """
-    start = spec.init_from
-    if start is None or start.job is None or start.job in state.jobs:
-        return spec, ""
-    found = [job for job in state.jobs.values() if job.name == start.job]
-    if len(found) == 1:
-        return replace(spec, init_from=replace(start, job=found[0].job_id)), ""
-    if not found:
-        return spec, (
-            f"init_from.job: no job has the id or name '{start.job}'. GET /api/jobs or 'distroml jobs' lists them."
-        )
-    found.sort(key=lambda job: job.submit_index, reverse=True)
-    newest = ", ".join(f"{job.job_id} ({job.outcome or job.status})" for job in found[:MAX_SHOWN])
-    return spec, (
-        f"init_from.job: {len(found)} jobs have the name '{start.job}'; give the id of one. The newest: {newest}."
-    )
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:
@@ -239,7 +218,15 @@ ROUTES = (
         body=JobSpec,
         write=True,
         answers=(Answer(201, "The job as queued", views.JobView, headers=("Location",)),),
-        errors=(InvalidSpec, CodeMissing, InvalidTree, NotBuilt, NotFound, StoreError),
+        errors=(
+            InvalidSpec,
+            CodeMissing,
+            InvalidTree,
+            NotBuilt,
+            NotFound,
+            QuotaExceeded,
+            StoreError,
+        ),
     ),
     Route(
         method="GET",

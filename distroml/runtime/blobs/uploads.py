@@ -23,10 +23,13 @@ from distroml.errors import (
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.blobs.directory import CHUNK_BYTES, MAX_OPEN_FILES, decode_tree
+from distroml.runtime.blobs.possession import Proofs, Sender
 from distroml.runtime.blobs.sources import holders
 from distroml.trees import Tree
 
 MAX_HEADER_BYTES = 96
+RECENT_TREES = 8
+"""The files of this many of a sender's newest trees need not be sent again."""
 _HEADER = re.compile(rb"([0-9a-f]{64}) ([0-9]{1,19})\n")
 _HOW = (
     "'distroml submit' does that; in the API, POST /api/code and PUT /api/code/{name} at one node"
@@ -44,12 +47,16 @@ class Upload(Struct, frozen=True, kw_only=True):
 
 
 class Uploads:
-    """An upload has no state but the blobs on the disk: what a broken one has sent is not asked for again."""
+    """What a broken upload has sent is not asked for again.
+
+    For a ``sender``, all is as if the cluster had no blobs but those that they are known to have (``possession``).
+    """
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs, self._disk = blobs, blobs.disk
+        self._proofs = Proofs()
 
-    async def offer(self, encoded: bytes) -> Upload:
+    async def offer(self, encoded: bytes, sender: Sender | None = None) -> Upload:
         """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
 
         Raises:
@@ -58,21 +65,27 @@ class Uploads:
         blobs, disk = self._blobs, self._disk
         tree = await disk.run(lambda: trees.check_code(decode_tree(encoded)))
         name = await disk.run(disk.blobs.put_bytes, trees.encode(tree))
-        upload = await self._progress(name, tree)
-        if upload.missing and await self._is_at_peer(name):
+        if sender is not None:
+            readable = await disk.blobs_of(sender.code[:RECENT_TREES])
+            self._proofs.add(sender, (name, *readable.intersection(tree.blobs)))
+        upload = await self._progress(name, tree, sender)
+        proved = not self._proofs.lacking(sender, name, tree.blobs)
+        if upload.missing and proved and await self._is_at_peer(name):
             with contextlib.suppress(FilesLost, FilesAway):
                 await blobs.bring(name, None)
-            return await self._progress(name, tree)
+            return await self._progress(name, tree, sender)
         return upload
 
-    async def receive(self, name: str, chunks: AsyncIterator[bytes]) -> Upload:
+    async def receive(
+        self, name: str, chunks: AsyncIterator[bytes], sender: Sender | None = None
+    ) -> Upload:
         """Take blobs of a tree that was offered here, each after its ``trees.blob_header``.
 
         Raises:
             CodeMissing: it was not offered.
             InvalidRequest: the stream has something else, or other bytes than the tree says.
         """
-        tree = await self._disk.tree(name)
+        tree = None if self._proofs.lacking(sender, name) else await self._disk.tree(name)
         if tree is None:
             raise CodeMissing(
                 f"Node '{self._blobs.node}' does not know the code {name}; POST /api/code to this node first."
@@ -87,16 +100,20 @@ class Uploads:
                 )
             if size_bytes > CHUNK_BYTES:
                 await self._receive_large(stream, tree, blob, size_bytes)
+                self._proofs.add(sender, (blob,))
                 continue
             small.append(await stream.read(size_bytes))
             _check(tree, blob, trees.name_of(small[-1]))
+            self._proofs.add(sender, (blob,))
             if len(small) == MAX_OPEN_FILES or sum(map(len, small)) >= CHUNK_BYTES:
                 await self._disk.run(self._disk.blobs.put_many, small)
                 small = []
         await self._disk.run(self._disk.blobs.put_many, small)
-        return await self._progress(name, tree)
+        return await self._progress(name, tree, sender)
 
-    async def secure(self, name: str, replicas: int | None = None) -> None:
+    async def secure(
+        self, name: str, replicas: int | None = None, sender: Sender | None = None
+    ) -> None:
         """Return once code is whole here, and would survive the loss of this node.
 
         The only voter waits for no learner, since the job would be lost with it anyway; upkeep makes the copies.
@@ -111,18 +128,17 @@ class Uploads:
                 field="code",
             )
         blobs = self._blobs
-        blobs.lease(name)
         try:
+            if not await self._is_proved(name, sender):
+                raise _not_whole(name)
+            blobs.lease(name)
             trees.check_code(await blobs.bring(name, None))
             if blobs.voters == {blobs.node}:
                 await self._disk.run(self._disk.blobs.sync)
                 return
             placed = await blobs.replicate(roots.code_root(name, replicas), None)
         except (FilesLost, FilesAway):
-            raise CodeMissing(
-                f"code: no node that answers has all of {name}. Send it again: {_HOW}.",
-                field="code",
-            ) from None
+            raise _not_whole(name) from None
         except InvalidTree as error:
             raise InvalidTree(f"code: {error.detail}", field="code") from None
         if not placed.held:
@@ -131,11 +147,19 @@ class Uploads:
                 "again when another node can take a copy."
             )
 
-    async def _progress(self, name: str, tree: Tree) -> Upload:
+    async def _is_proved(self, name: str, sender: Sender | None) -> bool:
+        if sender is None or name in sender.code:
+            return True
+        tree = None if self._proofs.lacking(sender, name) else await self._disk.tree(name)
+        return tree is not None and not self._proofs.lacking(sender, name, tree.blobs)
+
+    async def _progress(self, name: str, tree: Tree, sender: Sender | None) -> Upload:
         self._blobs.lease(name)
-        missing = await self._disk.claim(tree.blobs)
+        blobs = tree.blobs
+        wanted = self._proofs.lacking(sender, name, blobs).union(await self._disk.claim(blobs))
+        missing = [blob for blob in blobs if blob in wanted]
         return Upload(
-            name=name, files=len(tree.entries), size_bytes=tree.size_bytes, missing=list(missing)
+            name=name, files=len(tree.entries), size_bytes=tree.size_bytes, missing=missing
         )
 
     async def _is_at_peer(self, name: str) -> bool:
@@ -188,6 +212,12 @@ class UploadStream:
     async def _fill(self, size_bytes: int) -> None:
         while len(self._buffer) < size_bytes and (chunk := await anext(self._chunks, b"")):
             self._buffer += chunk
+
+
+def _not_whole(name: str) -> CodeMissing:
+    return CodeMissing(
+        f"code: no node that answers has all of {name}. Send it again: {_HOW}.", field="code"
+    )
 
 
 def _check(tree: Tree, expected: str, actual: str) -> None:

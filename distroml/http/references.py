@@ -1,0 +1,86 @@
+"""What a specification may refer to outside of itself: another job, a store, code. Pure.
+
+Nodes follow these references with their own rights, so each has to stay within what the caller may reach.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distroml.accounts import ALL_PROJECTS, Caller, Role
+from distroml.consensus.state import ClusterState
+from distroml.errors import PermissionDenied
+from distroml.runtime.blobs.possession import Sender
+from distroml.spec import JobSpec
+from distroml.store_urls import LOCAL, StoreUrl, parse_store
+
+MAX_SHOWN = 5
+"""Jobs that a refusal names."""
+_STORE = "checkpointing.store"
+
+
+def with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
+    """Resolve a job name in ``init_from.job`` to its id. Also returns the error if it is neither an
+    id nor a unique name in the job's project.
+
+    That error is reported only if the log refuses the job too, because for a retry the log has the
+    first outcome.
+    """
+    start = spec.init_from
+    if start is None or start.job is None:
+        return spec, ""
+    if (origin := state.jobs.get(start.job)) is not None:
+        if origin.project == spec.project:
+            return spec, ""
+        return spec, (
+            f"init_from.job: job '{start.job}' is in project '{origin.project}', not in '{spec.project}'. "
+            "Submit to that project, or export its checkpoint and use init_from.file."
+        )
+    found = [
+        job for job in state.jobs.values() if job.name == start.job and job.project == spec.project
+    ]
+    if len(found) == 1:
+        return replace(spec, init_from=replace(start, job=found[0].job_id)), ""
+    if not found:
+        return spec, (
+            f"init_from.job: no job has the id or name '{start.job}'. GET /api/jobs or 'distroml jobs' lists them."
+        )
+    found.sort(key=lambda job: job.submit_index, reverse=True)
+    newest = ", ".join(f"{job.job_id} ({job.outcome or job.status})" for job in found[:MAX_SHOWN])
+    return spec, (
+        f"init_from.job: {len(found)} jobs have the name '{start.job}'; give the id of one. The newest: {newest}."
+    )
+
+
+def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
+    """Raises PermissionDenied for a store that the project was not given, unless the caller could give it."""
+    if spec.checkpointing.store == LOCAL or caller.may(Role.ADMIN, ALL_PROJECTS):
+        return
+    project, wanted = state.project(spec.project), parse_store(spec.checkpointing.store, _STORE)
+    allowed = project.stores if project else ()
+    if not any(_is_within(wanted, parse_store(one, _STORE)) for one in allowed):
+        raise PermissionDenied(
+            f"{_STORE}: project '{spec.project}' may use {', '.join((LOCAL, *allowed))}. An administrator "
+            "of the cluster can give it other stores.",
+            field=_STORE,
+        )
+
+
+def _is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
+    """Options count too: another endpoint is another server, and would be sent the node's credentials."""
+    below, above = (f"{one.place}/{one.prefix}".rstrip("/") + "/" for one in (inner, outer))
+    return (inner.scheme, inner.options) == (outer.scheme, outer.options) and below.startswith(
+        above
+    )
+
+
+def sender_of(caller: Caller, state: ClusterState) -> Sender | None:
+    """The caller as a sender of code; None if they may read all projects.
+
+    Args:
+        state: as the caller may see it.
+    """
+    if caller.may(Role.READ, ALL_PROJECTS):
+        return None
+    code = [job.spec.code for job in state.jobs.values() if job.spec.code is not None]
+    return Sender(caller.subject, tuple(dict.fromkeys(reversed(code))))
