@@ -21,6 +21,12 @@ def absent_job(caller: Caller, path: Mapping[str, str], state: ClusterState) -> 
     return None if job is not None and caller.may(Role.READ, job.project) else job_id
 
 
+def absent_project(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
+    """Whether the path names a project that the caller could read, but that the state lacks."""
+    name = path.get("project")
+    return name is not None and state.project(name) is None and caller.may(Role.READ, name)
+
+
 def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: ClusterState) -> None:
     """Refuse what the caller's roles do not allow. An absent job is left to the handler, which will not find it.
 

@@ -10,9 +10,9 @@ from typing import cast
 from aiohttp import hdrs, web
 
 from distroml.accounts import ALL_PROJECTS, NOBODY, Caller, Role
-from distroml.errors import DistroMLError, Unavailable
+from distroml.errors import Unavailable
 from distroml.http import limits
-from distroml.http.access import absent_job, authorize
+from distroml.http.access import absent_job, absent_project, authorize
 from distroml.http.addresses import client_address, network_of
 from distroml.http.closing import LastingRequests
 from distroml.http.guards import check_origin
@@ -59,14 +59,10 @@ class Admission:
         address = self._address(request)
         if not route.probe:
             self._limit_address(address)
-        if route.access is Access.PUBLIC and route.method == "GET":
-            caller = NOBODY
-        else:
-            caller = await self._caller(route, request, address)
+        public = route.access is Access.PUBLIC
+        caller = NOBODY if public else await self._caller(route, request, address)
         query = limits.parse_query(request, route.query)
-        absent = None
-        if route.access is not Access.PUBLIC:
-            absent = await self._authorize(route, request, caller, query)
+        absent = None if public else await self._authorize(route, request, caller, query)
         scoped = cast(Services, ScopedServices(services, caller, address, absent))
         call = Call(request, scoped, shared, caller, address)
         if route.gated:
@@ -92,16 +88,14 @@ class Admission:
     async def _caller(self, route: Route, request: web.Request, address: str) -> Caller:
         services = self._services
         authenticator = services.authenticator
-        if route.access is Access.PUBLIC:
-            with contextlib.suppress(DistroMLError):
-                return await authenticator.authenticate(request, address)
-            return NOBODY
         if not route.probe and not services.caught_up():
             raise Unavailable(
                 f"Node '{services.name}' has just started and does not know all jobs yet; "
                 "try again shortly or at another node."
             )
-        caller = await authenticator.authenticate(request, address, stale_ok=route.probe)
+        caller = await authenticator.authenticate(
+            request, network_of(address), stale_ok=route.probe
+        )
         if caller is NOBODY:
             raise authenticator.missing()
         if caller.subject:
@@ -120,7 +114,7 @@ class Admission:
         absent = absent_job(caller, path, services.state())
         if isinstance(query, Read) and query.consistency == "linearizable":
             await services.read_barrier(services.settings.write_timeout_s)
-        elif absent and isinstance(query, Read):
+        elif absent_project(caller, path, services.state()) or (absent and isinstance(query, Read)):
             with contextlib.suppress(Unavailable):  # then what is known here has to do
                 await services.read_barrier(UNKNOWN_JOB_WAIT_S)
         elif absent and caller.may(Role.ADMIN, ALL_PROJECTS):
