@@ -32,6 +32,7 @@ BENCHMARKS = {
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
+    "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "elections": "leader changes that nobody needed while a job trains on all slots",
 }

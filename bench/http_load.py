@@ -41,6 +41,12 @@ class Load(Struct, frozen=True):
         return 1000 * percentile(self.latencies_s, share)
 
 
+def get(path: str, token: str = "") -> bytes:
+    """The bytes of one request without a body."""
+    credentials = f"Authorization: Bearer {token}\r\n" if token else ""
+    return f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{credentials}\r\n".encode()
+
+
 def post(path: str, body: bytes) -> bytes:
     """The bytes of one request with a JSON body."""
     head = (

@@ -6,9 +6,22 @@ import ipaddress
 from collections.abc import Sequence
 from functools import lru_cache
 
+from distroml.errors import ConfigError
+
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 MAX_HOPS = 16
 """Entries of ``X-Forwarded-For`` that are looked at."""
+
+
+def parse_proxies(text: str) -> tuple[Network, ...]:
+    """The setting ``trusted_proxies``. Raises ConfigError."""
+    try:
+        return tuple(ipaddress.ip_network(one) for one in text.replace(",", " ").split())
+    except ValueError as error:
+        raise ConfigError(
+            f"trusted_proxies: {error}; give IP addresses or networks, such as 10.0.0.5,10.1.0.0/16.",
+            field="trusted_proxies",
+        ) from None
 
 
 def client_address(peer: str, forwarded_for: Sequence[str], proxies: Sequence[Network]) -> str:

@@ -1,0 +1,28 @@
+"""One route of aiohttp as its manual writes it, without an access log: what any request costs by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from aiohttp import web
+
+from bench.players import take_orders
+
+
+async def _health(request: web.Request) -> web.Response:
+    return web.json_response({"status": "ok"})
+
+
+async def _serve() -> tuple[int, int]:
+    """Returns the process id and the port."""
+    app = web.Application()
+    app.router.add_get("/health", _health)
+    runner = web.AppRunner(app, access_log=None)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    return os.getpid(), runner.addresses[0][1]
+
+
+if __name__ == "__main__":
+    asyncio.run(take_orders({"serve": _serve}))

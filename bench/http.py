@@ -1,0 +1,109 @@
+"""GET requests per processor second of a whole node, beside a bare aiohttp route.
+
+Both servers are processes of their own and take turns under the same clients. All processor time of the node counts,
+also that of consensus and reports. The bare route answers 16 bytes, whatever ours answers.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from msgspec import Struct
+
+from bench.http_load import closed_loop, get
+from bench.parts import Bench, Part, Say, run_parts
+from bench.players import playing
+from bench.processes import cpu_s
+from bench.table import Aim, Row, compare
+from distroml.local_cluster import LocalCluster
+
+CLIENTS = 32
+AIM = Aim("ratio", ">=", 0.7)
+_LIMITS_OUT_OF_REACH = ("--token-rate-limit", "1000000", "--address-rate-limit", "1000000")
+"""The limits still count each request."""
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    """How much is measured."""
+
+    runs: int
+    seconds: float
+    jobs: int
+
+
+FULL = Scale(runs=7, seconds=1.5, jobs=1000)
+QUICK = Scale(runs=3, seconds=0.5, jobs=300)
+
+
+class _Server(Struct, frozen=True):
+    pid: int
+    port: int
+
+    async def rate(self, requests: Sequence[bytes], seconds: float) -> float:
+        """Answers per processor second, to these requests in turn."""
+        before_s, request = cpu_s(self.pid), itertools.cycle(requests).__next__
+        answers, used_s = 0, 0.0
+        while not used_s:  # the kernel counts in ticks
+            load = await closed_loop([("127.0.0.1", self.port)], request, CLIENTS, seconds)
+            answers, used_s = answers + len(load.latencies_s), cpu_s(self.pid) - before_s
+        return answers / used_s
+
+
+async def _measure(bench: Bench[Scale], *, auth: bool) -> list[Row]:
+    arguments = _LIMITS_OUT_OF_REACH if auth else ()
+    async with (
+        LocalCluster(bench.directory, nodes=1, slots=0, auth=auth, arguments=arguments) as cluster,
+        playing("bare_http_process", (), bench.directory / "bare.log") as player,
+    ):
+        node, bare = cluster.nodes["a"], _Server(*await player.ask("serve"))
+        ours = _Server(node.pid or 0, urlsplit(node.url).port or 0)
+        token, jobs = await _prepare(cluster, bench.scale.jobs)
+        how = "with a member's token" if auth else "without accounts"
+        cases = (
+            ("/health", ["/health"], AIM, "public: no token is checked" if auth else ""),
+            ("a job", jobs[:1], AIM, "queued; its answer is kept while it does not change"),
+            (f"{len(jobs)} jobs in turn", jobs, None, "each answer is made anew"),
+        )
+        rows = []
+        for what, paths, aim, note in cases:
+            bench.say(f"GET {what} {how}")
+            own, other = [], []
+            for _ in range(bench.scale.runs):
+                own.append(await ours.rate([get(one, token) for one in paths], bench.scale.seconds))
+                other.append(await bare.rate([get("/health", token)], bench.scale.seconds))
+            row = partial(compare, f"GET {what} {how}", "1/cpu s", "higher", aim=aim, note=note)
+            rows.append(row(ours=own, peer_name="bare aiohttp", peer=other))
+        return rows
+
+
+async def _prepare(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
+    """The token of one project's reader, if the cluster has accounts, and the paths of its jobs.
+
+    All jobs but the first have ended, as most have in a cluster that is in use.
+    """
+    async with cluster.client() as client:
+        token = ""
+        if cluster.token:
+            token = (await client.create_token("reader", {"default": "read"}))["token"]
+        job_ids = [(await client.submit({}))["job_id"]]
+        while len(job_ids) < jobs:
+            job_ids.append((await client.submit({}))["job_id"])
+            await client.cancel(job_ids[-1])
+        return token, [f"/api/jobs/{job_id}" for job_id in job_ids]
+
+
+PARTS: dict[str, Part[Scale]] = {
+    "open": partial(_measure, auth=False),
+    "tokens": partial(_measure, auth=True),
+}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
