@@ -17,6 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from rich.console import Console
@@ -56,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.name not in BENCHMARKS:
         print(f"There is no benchmark '{arguments.name}'.\n{listing()}", file=sys.stderr)
         return 2
-    module = importlib.import_module(f"bench.{arguments.name}")
+    module = _module(arguments.name)
     options = {name: value for name in OPTIONS if (value := getattr(arguments, name)) is not None}
     if unknown := sorted(options.keys() - getattr(module, "OPTIONS", frozenset())):
         print(f"{arguments.name} has no option --{', --'.join(unknown)}.", file=sys.stderr)
@@ -87,6 +88,11 @@ def listing() -> str:
     """The benchmarks, one per line."""
     lines = [f"  {name:10} {line}" for name, line in BENCHMARKS.items()]
     return "\n".join(["python -m bench NAME [--quick] [--only PART,...] [--json FILE]", *lines])
+
+
+def _module(name: str) -> ModuleType:
+    # A file http.py would hide the standard library's from the scripts that are run from this folder.
+    return importlib.import_module("bench.http_reads" if name == "http" else f"bench.{name}")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -120,7 +126,7 @@ async def _measure(
     failures: list[str]
     with tempfile.TemporaryDirectory(prefix="distroml-bench-") as place:
         facts = environment(Path(place))
-        rows, failures = await importlib.import_module(f"bench.{name}").run(
+        rows, failures = await _module(name).run(
             quick,
             Path(place),
             lambda text: console.print(f"{time.monotonic() - began:6.0f} s  {text}", style="dim"),

@@ -100,7 +100,7 @@ CASES: list[tuple[str, str, bytes | None, dict[str, str], int, str, str | None]]
     ("GET", "/api/jobs?limit=1.5", None, {}, 400, "invalid-request", "limit"),
     ("GET", "/api/jobs?limit=1&limit=2", None, {}, 400, "invalid-request", "limit"),
     ("GET", "/api/jobs?limit=" + "9" * 400, None, {}, 400, "invalid-request", "limit"),
-    ("GET", "/api/jobs?status=running", None, {}, 400, "invalid-request", "status"),
+    ("GET", "/api/jobs?status=runing", None, {}, 400, "invalid-request", "status"),
     ("GET", "/api/jobs?status=RUNNING,", None, {}, 400, "invalid-request", "status"),
     ("GET", "/api/jobs?status=", None, {}, 400, "invalid-request", "status"),
     ("GET", "/api/jobs?cursor=%21%21", None, {}, 400, "invalid-request", "cursor"),

@@ -96,7 +96,8 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     )
     if spec.code is not None and not levels.refusal(state.level, command):
         sender = sender_of(call.caller, state)
-        await call.services.uploads.secure(spec.code, spec.checkpointing.replicas, sender)
+        uploads, replicas = call.services.uploads, spec.checkpointing.replicas
+        command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
     if unknown and outcome.error == InvalidSpec.slug:
         raise InvalidSpec(unknown, field="init_from.job")

@@ -113,8 +113,8 @@ class Uploads:
 
     async def secure(
         self, name: str, replicas: int | None = None, sender: Sender | None = None
-    ) -> None:
-        """Return once code is whole here, and would survive the loss of this node.
+    ) -> int:
+        """Wait until code is whole here, and would survive the loss of this node. Returns the bytes that it takes.
 
         The only voter waits for no learner, since the job would be lost with it anyway; upkeep makes the copies.
 
@@ -132,10 +132,10 @@ class Uploads:
             if not await self._is_proved(name, sender):
                 raise _not_whole(name)
             blobs.lease(name)
-            trees.check_code(await blobs.bring(name, None))
+            size_bytes = sum(trees.check_code(await blobs.bring(name, None)).blobs.values())
             if blobs.voters == {blobs.node}:
                 await self._disk.run(self._disk.blobs.sync)
-                return
+                return size_bytes
             placed = await blobs.replicate(roots.code_root(name, replicas), None)
         except (FilesLost, FilesAway):
             raise _not_whole(name) from None
@@ -146,6 +146,7 @@ class Uploads:
                 f"The code is only on node '{blobs.node}' and would be lost with it: {placed.why.rstrip('.')}. Try "
                 "again when another node can take a copy."
             )
+        return size_bytes
 
     async def _is_proved(self, name: str, sender: Sender | None) -> bool:
         if sender is None or name in sender.code:
