@@ -77,6 +77,23 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "lb.example,...; '*' allows any. localhost, IP addresses and the hosts in nodes' URLs are always allowed"
         ),
     ] = ""
+    token_rate_limit: Annotated[
+        int, Meta(ge=0, le=1_000_000, description="requests a second with one token; 0: no limit")
+    ] = 2000
+    address_rate_limit: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1_000_000,
+            description="requests a second from one address; 0: no limit (default: 4000 with accounts, else 0)",
+        ),
+    ] = -1
+    trusted_proxies: Annotated[
+        str,
+        Meta(
+            description="addresses or networks of proxies whose X-Forwarded-For is believed: 10.0.0.5,10.1.0.0/16"
+        ),
+    ] = ""
     data_dir: Annotated[
         str,
         Meta(

@@ -23,6 +23,7 @@ from distroml.http.limits import HttpSettings
 from distroml.http.tally import Tally
 from distroml.model import Checkpoint, Job
 from distroml.reports import NodeReport
+from distroml.runtime.blobs.possession import Sender
 from distroml.runtime.blobs.uploads import Upload
 from distroml.runtime.checkpoint.examination import FileCheck, Survey
 from distroml.runtime.checkpoint.manifest import Manifest
@@ -183,9 +184,13 @@ class CheckpointFiles(Protocol):
 class Uploads(Protocol):
     """Code on its way into the cluster; see ``distroml.runtime.blobs.uploads``."""
 
-    async def offer(self, encoded: bytes) -> Upload: ...
-    async def receive(self, name: str, chunks: AsyncIterator[bytes]) -> Upload: ...
-    async def secure(self, name: str, replicas: int | None = None) -> None: ...
+    async def offer(self, encoded: bytes, sender: Sender | None) -> Upload: ...
+    async def receive(
+        self, name: str, chunks: AsyncIterator[bytes], sender: Sender | None
+    ) -> Upload: ...
+    async def secure(
+        self, name: str, replicas: int | None = None, sender: Sender | None = None
+    ) -> int: ...
 
 
 class JobFiles(Protocol):

@@ -23,6 +23,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import Conflict, NotFound, Unavailable
 from distroml.host import open_files
+from distroml.http.addresses import parse_proxies
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.crowd import fitting
 from distroml.http.job_events import JobEvents
@@ -87,7 +88,15 @@ class NodeServices:
         self.files = parts.files
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
-        settings = HttpSettings(allowed_hosts=parts.config.allowed_hosts)
+        chosen = parts.config.settings
+        settings = HttpSettings(
+            token_rate_per_s=chosen.token_rate_limit,
+            address_rate_per_s=chosen.address_rate_limit
+            if chosen.address_rate_limit >= 0
+            else None,
+            trusted_proxies=parse_proxies(chosen.trusted_proxies),
+            allowed_hosts=parts.config.allowed_hosts,
+        )
         self.settings = fitting(settings, open_files.limit())
         self.version = __version__
         self.authenticator = Authenticator(self)
