@@ -12,6 +12,7 @@ from distroml.http.routes import (
     jobs,
     ops,
     upgrade,
+    webhooks,
 )
 from distroml.http.table import Route
 
@@ -21,6 +22,7 @@ ROUTES: tuple[Route, ...] = (
     *checkpoints.ROUTES,
     *code.ROUTES,
     *files.ROUTES,
+    *webhooks.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
     *dashboard.ROUTES,
