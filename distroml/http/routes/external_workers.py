@@ -21,8 +21,6 @@ from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import QuotaExceeded, TooManyRequests, Unavailable, WorkerFenced, WorkerLost
 from distroml.http import group_views as views
-from distroml.http import limits
-from distroml.http.routes.jobs import accepted
 from distroml.http.routes.worker_groups import (
     GROUP_PATH,
     PARAMETERS,
@@ -32,6 +30,7 @@ from distroml.http.routes.worker_groups import (
     refusals_as_errors,
 )
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.writes import body_as, proposed
 from distroml.runtime.worker_groups.expiry import Heartbeat
 from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup, WorkerStatus
 
@@ -147,7 +146,7 @@ async def _arrive_and_wait(
         if not is_news() and not view(group).done:
             await call.services.groups.wait(group, call.closing, wait_s)
     if call.closing.is_set():
-        raise Unavailable("This node no longer serves the request; send it to another node.")
+        raise call.closing.refusal or Unavailable("This node is stopping; ask another one.")
     group = _group(call, command.project)
     record(group, command)  # raises if the news is a lost worker
     return view(group)
@@ -161,7 +160,7 @@ async def _propose(call: Call, command: c.WorkerGroupCommand) -> None:
     except TimeoutError:
         raise Unavailable("Too many workers wait for the log here; try again.") from None
     try:
-        accepted(await call.services.propose(command, timeout_s))
+        await proposed(call, command)
     finally:
         slots.release()
 
@@ -189,7 +188,7 @@ def _route(
 ) -> Route:
     async def handler(call: Call, query: InProject) -> web.StreamResponse:
         project = project_of(call, Role.SUBMIT, query.project)
-        request = await limits.read_json(call.request, call.settings, body)
+        request = await body_as(call, body)
         with refusals_as_errors():
             return json_response(await serve(call, project, request))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,8 +19,8 @@ from distroml.http import group_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.problems import from_outcome
-from distroml.http.routes.jobs import accepted, replayed
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.writes import proposed, replayed, write_fields
 from distroml.runtime.data.shards import Count, Natural, Sharding
 from distroml.worker_groups import NAME_PATTERN, NAME_RULE
 
@@ -101,13 +100,8 @@ async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
     """Forget a group in which no worker lives, and which checkpoint it has committed. Its files stay."""
     await limits.read_nothing(call.request, call.settings)
     project, name = project_of(call, Role.SUBMIT, query.project), group_name(call)
-    command = RemoveWorkerGroup(
-        project=project,
-        group=name,
-        key=limits.idempotency_key(call.request),
-        request_sha256=hashlib.sha256(f"DELETE {call.request.path} {project}".encode()).hexdigest(),
-    )
-    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    command = RemoveWorkerGroup(**write_fields(call), project=project, group=name)
+    outcome = await proposed(call, command)
     return web.Response(status=204, headers=replayed(outcome))
 
 
