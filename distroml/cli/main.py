@@ -43,9 +43,13 @@ EPILOGUE = """Exit codes:
   130  interrupted
 
 Environment:
-  DISTROML_URL  nodes to talk to, separated by commas; when one dies, the
-                next is asked (default http://127.0.0.1:8101)
-  NO_COLOR      set: no colours"""
+  DISTROML_URL         nodes to talk to, separated by commas; when one dies,
+                       the next is asked (default: those of the latest
+                       login, else http://127.0.0.1:8101)
+  DISTROML_TOKEN       your token, in place of the one that login saved
+  DISTROML_TOKEN_FILE  a file with it
+  DISTROML_CA_FILE     the authority of the nodes' certificates
+  NO_COLOR             set: no colours"""
 
 
 app = App(
@@ -76,6 +80,8 @@ _COMMANDS = {
     "cluster:leader": "Show the leader, or hand leadership to another node.",
     "cluster:drain": "Move a node's workers elsewhere after a whole step.",
     "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
+    "login:login": "Save a cluster's address and your token for later commands.",
+    "login:logout": "Forget a saved login.",
     "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
     "certs:certs": "Make and show a cluster's certificates and keys.",
 }

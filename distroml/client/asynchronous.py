@@ -20,6 +20,7 @@ import msgspec
 
 from distroml import levels
 from distroml.client.calls.base import Calls, job_path, new_key
+from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
@@ -41,7 +42,7 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
-class AsyncClient(WebhookCalls, Calls):
+class AsyncClient(SignInCalls, WebhookCalls, Calls):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:

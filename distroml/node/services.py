@@ -96,10 +96,17 @@ class NodeServices:
             else None,
             trusted_proxies=parse_proxies(chosen.trusted_proxies),
             allowed_hosts=parts.config.allowed_hosts,
+            certificate=parts.config.certificate,
+            oidc=parts.config.oidc,
         )
         self.settings = fitting(settings, open_files.limit())
         self.version = __version__
-        self.authenticator = Authenticator(self)
+        verify_jwt = None
+        if parts.config.oidc:
+            from distroml.http.auth.oidc import OidcVerifier  # PyJWT is an extra
+
+            verify_jwt = OidcVerifier(parts.config.oidc).verify
+        self.authenticator = Authenticator(self, verify_jwt=verify_jwt)
 
     @property
     def name(self) -> str:

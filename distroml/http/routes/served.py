@@ -11,6 +11,7 @@ from distroml.http.routes import (
     job_records,
     jobs,
     ops,
+    sign_in,
     upgrade,
     webhooks,
 )
@@ -25,6 +26,7 @@ ROUTES: tuple[Route, ...] = (
     *webhooks.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
+    *sign_in.ROUTES,
     *dashboard.ROUTES,
     *ops.ROUTES,
 )
