@@ -343,6 +343,6 @@ def build_parser() -> argparse.ArgumentParser:
             parser.add_argument(flag, action="store_true", default=None, help=text)
             continue
         default = "the processors that it may use" if field.name == "slots" else field.default
-        shown = f" (default: {default})" if default != "" else ""
+        shown = f" (default: {default})" if default not in ("", -1) else ""
         parser.add_argument(flag, metavar="VALUE", help=f"{text}{shown}")
     return parser
