@@ -36,7 +36,7 @@ def audited(
     if outcome.replayed or before.level < _LEVEL:
         return after
     audit = after.audit
-    for project, target in _targets(before, command).items():
+    for project, target in _targets(before, command, outcome).items():
         record = AuditRecord(
             number=audit.written + 1,
             index=outcome.index,
@@ -65,20 +65,21 @@ def _hyphenated(name: str) -> str:
     return re.sub(r"(?<!^)(?=[A-Z])", "-", name).lower()
 
 
-def _targets(state: ClusterState, command: Requested) -> dict[str, str]:
+def _targets(state: ClusterState, command: Requested, outcome: Outcome) -> dict[str, str]:
     """What a command is about, by project."""
     by_project: dict[str, list[str]] = {}
-    for job_id in getattr(command, "job_ids", ()):
+    for job_id in outcome.job_ids or getattr(command, "job_ids", ()):
         job = state.jobs.get(job_id)
         by_project.setdefault(job.project if job else "", []).append(job_id)
     if by_project:
         return {project: _listed(job_ids) for project, job_ids in by_project.items()}
-    named = (getattr(command, field, None) for field in _TARGET_FIELDS)
-    return {
-        _project(state, command): next(
-            (str(one) for one in named if one and isinstance(one, str | int)), ""
-        )
-    }
+    return {_project(state, command): _target(command)}
+
+
+def _target(command: Requested) -> str:
+    subject = getattr(command, "webhook", command)
+    named = (getattr(subject, field, None) for field in _TARGET_FIELDS)
+    return next((str(one) for one in named if one), "")
 
 
 def _project(state: ClusterState, command: Requested) -> str:
@@ -86,8 +87,6 @@ def _project(state: ClusterState, command: Requested) -> str:
         return job.project
     if project := getattr(getattr(command, "spec", command), "project", None):
         return str(getattr(project, "name", project))
-    if type(command).__name__.endswith("Project"):
-        return getattr(command, "name", "")
     token = state.accounts.tokens.get(getattr(command, "token_id", ""))
     roles = getattr(command, "roles", token.roles if token else {})
     if ALL_PROJECTS in roles:

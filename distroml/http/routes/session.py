@@ -22,8 +22,8 @@ from distroml.http import limits
 from distroml.http.account_views import CallerView, SessionView, caller_view
 from distroml.http.addresses import network_of
 from distroml.http.limits import Query, Read
-from distroml.http.routes.jobs import accepted
 from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.writes import proposed
 
 SESSION_S = 12 * 3600
 
@@ -50,7 +50,7 @@ async def sign_in(call: Call, query: Query) -> web.StreamResponse:
     now, secret = call.now, secrets.token_hex(tokens.SECRET_BYTES)
     expires_at = min(now + SESSION_S, call.caller.expires_at or math.inf)
     caller = replace(call.caller, session=tokens.digest(secret), expires_at=expires_at)
-    accepted(await call.services.propose(OpenSession(caller=caller), call.settings.write_timeout_s))
+    await proposed(call, OpenSession(caller=caller))
     response = json_response(caller_view(caller))
     _set_cookie(call, response, secret, math.ceil(expires_at - now))
     return response

@@ -6,7 +6,6 @@ import asyncio
 import time
 from typing import Annotated
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta
 
@@ -18,10 +17,10 @@ from distroml.errors import Conflict, NotFound, PermissionDenied
 from distroml.http import account_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
-from distroml.http.routes.jobs import accepted, replayed
 from distroml.http.services import Services
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
 from distroml.http.views import timestamp
+from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import GONE, NodeStatus
 
 CONFIRM_WAIT_S = 3.0
@@ -46,8 +45,7 @@ class RevokeQuery(Query, frozen=True, kw_only=True):
 
 async def create(call: Call, query: Query) -> web.StreamResponse:
     """Create a token. A secret that the node made is not kept: a retry with the same key gets 409 and the token's id."""
-    key = limits.idempotency_key(call.request)
-    asked = await limits.read_json(call.request, call.settings, views.TokenRequest)
+    asked = await body_as(call, views.TokenRequest)
     if not call.caller.subject:
         raise Conflict(ACCOUNTS_OFF)
     await call.services.read_barrier(call.settings.write_timeout_s)  # a project may be new
@@ -55,15 +53,14 @@ async def create(call: Call, query: Query) -> web.StreamResponse:
     text = tokens.new_token()
     sha256 = asked.secret_sha256 or tokens.hash_of(text)
     command = CreateToken(
-        key=key,
-        request_sha256=tokens.digest(msgspec.json.encode(asked, order="deterministic").decode()),
+        **write_fields(call, asked),
         token_id=tokens.id_of(sha256),
         sha256=sha256,
         name=asked.name,
         roles=asked.roles,
         expires_at=_expiry(call, asked.expires_in_s),
     )
-    outcome = accepted(await call.services.propose(command, call.settings.write_timeout_s))
+    outcome = await proposed(call, command)
     known = call.services.state().accounts.tokens.values()
     token = next((one for one in known if one.create_index == outcome.index), None)
     if token is None:
@@ -132,8 +129,7 @@ async def revoke(call: Call, query: RevokeQuery) -> web.StreamResponse:
         raise NotFound(
             "There is no token of that id; 'distroml token ls' lists yours.", field="token_id"
         )
-    command = RevokeToken(token_id=token_id, force=query.force)
-    outcome = accepted(await services.propose(command, call.settings.write_timeout_s))
+    outcome = await proposed(call, RevokeToken(token_id=token_id, force=query.force))
     fields = views.token_fields(services.state().accounts.tokens.get(token_id, token), call.now)
     unconfirmed = await _unconfirmed(services, outcome.index)
     return json_response(views.RevokedToken(**fields, unconfirmed_nodes=unconfirmed))
