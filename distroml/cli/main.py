@@ -83,9 +83,14 @@ _COMMANDS = {
     "login:login": "Save a cluster's address and your token for later commands.",
     "login:logout": "Forget a saved login.",
     "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
+    "accounts:whoami": "Show who you are to the cluster, and your roles.",
+    "accounts:token": "Create, list and revoke tokens.",
+    "accounts:audit": "Show who did what.",
     "certs:certs": "Make and show a cluster's certificates and keys.",
 }
-_WITH_COMMANDS = frozenset({"checkpoints:checkpoint", "webhooks:webhook", "certs:certs"})
+_WITH_COMMANDS = frozenset(
+    {"accounts:token", "checkpoints:checkpoint", "webhooks:webhook", "certs:certs"}
+)
 """Commands with subcommands: the library lets only their own module set more than name and help."""
 for _place, (_target, _help) in enumerate(_COMMANDS.items()):
     app.command(

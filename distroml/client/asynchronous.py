@@ -19,6 +19,7 @@ from urllib.parse import quote
 import msgspec
 
 from distroml import levels
+from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.base import Calls, job_path, new_key
 from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.webhooks import WebhookCalls
@@ -42,7 +43,7 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
-class AsyncClient(SignInCalls, WebhookCalls, Calls):
+class AsyncClient(AccountCalls, SignInCalls, WebhookCalls, Calls):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from distroml.client.asynchronous import LONG_TIMEOUT_S, SAVE_TIMEOUT_S, AsyncClient, Json
+from distroml.client.calls.accounts import BlockingAccountCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.code.package import Package
@@ -23,7 +24,7 @@ _T = TypeVar("_T")
 CLOSE_TIMEOUT_S = 5.0
 
 
-class Client(BlockingSignInCalls, BlockingWebhookCalls):
+class Client(BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls):
     """The synchronous wrapper of ``AsyncClient``: the same methods, run in a loop thread of its
     own.
 

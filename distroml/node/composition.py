@@ -32,6 +32,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.http.app import HttpServer
 from distroml.model import Event
+from distroml.node.accounts import NodeAccounts
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.endings import (
     STOP_LIMIT_S,
@@ -282,6 +283,9 @@ class Node:
                 notifier=self.notifier,
             )
         )
+        self.accounts = NodeAccounts(
+            self.services, config.data_dir, auth=config.auth, token_file=config.admin_token_file
+        )
         self.http = HttpServer(self.services)
         self._converge_due = asyncio.Event()
         self._broken = asyncio.Event()
@@ -369,6 +373,8 @@ class Node:
         stack.push_async_callback(self.notifier.stop)
         converge = asyncio.create_task(self._converge(), name="converge")
         stack.callback(converge.cancel)
+        accounts = asyncio.create_task(self.accounts.run(), name="accounts")
+        stack.callback(accounts.cancel)
         _log.info(
             "node %s, incarnation %d: API %s, %d slots, data in %s",
             self.config.name,
@@ -380,6 +386,7 @@ class Node:
         gc.freeze()  # imported objects never become garbage, so stop rescanning them
         tasks = (
             converge,
+            accounts,
             self.reporter.task,
             self.doors.task,
             self.coordinator.task,
@@ -401,6 +408,7 @@ class Node:
         self.replica.listen(self.services.events.applied)
         self.replica.listen(self.services.tally.applied)
         self.replica.listen(self.services.authenticator.applied)
+        self.replica.listen(self.accounts.applied)
         self.replica.listen(self._on_applied)
         self.replica.listen(lambda entry, outcome, events: self.coordinator.on_events(events))
         self.replica.listen(lambda entry, outcome, events: self.collector.on_events(events))
@@ -455,6 +463,7 @@ class Node:
 
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
+        self.accounts.kick()
         self.replicator.sweep()
         self._converge_due.set()
         self.copies.for_workers.on_applied()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from distroml.http.routes import (
+    audit,
     checkpoints,
     cluster,
     code,
@@ -11,7 +12,9 @@ from distroml.http.routes import (
     job_records,
     jobs,
     ops,
+    session,
     sign_in,
+    tokens,
     upgrade,
     webhooks,
 )
@@ -27,6 +30,9 @@ ROUTES: tuple[Route, ...] = (
     *cluster.ROUTES,
     *upgrade.ROUTES,
     *sign_in.ROUTES,
+    *session.ROUTES,
+    *tokens.ROUTES,
+    *audit.ROUTES,
     *dashboard.ROUTES,
     *ops.ROUTES,
 )
