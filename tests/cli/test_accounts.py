@@ -44,7 +44,8 @@ async def test_revoking_never_guesses_and_never_echoes_a_token(admin: Admin) -> 
     one, other = [(await admin("token create ci --project default")).out.strip() for _ in range(2)]
     assert id_of(other) in (await admin("token revoke ci")).err
     whole = await admin(f"token revoke {one}")
-    assert whole.code == 2 and one not in whole.err
+    assert whole.code == 2
+    assert one not in whole.err
     await admin(f"token create {id_of(one)} --project default")
     assert json.loads((await admin(f"--json token revoke {id_of(one)}")).out)["name"] == "ci"
 
@@ -62,11 +63,13 @@ async def test_revoking_never_guesses_and_never_echoes_a_token(admin: Admin) -> 
 )
 async def test_mistakes_get_advice(admin: Admin, line: str, code: int, advice: str) -> None:
     result = await admin(line)
-    assert (result.code, result.out) == (code, "") and advice in result.err
+    assert (result.code, result.out) == (code, "")
+    assert advice in result.err
 
 
 def test_a_generated_file_suits_a_node_and_is_not_overwritten(cli: Cli, tmp_path: Path) -> None:
     path = tmp_path / "admin-token"
     said = cli("token", "generate", "--out", path).out
     assert "--force" in cli("token", "generate", "--out", path).err
-    assert read_hash(path)[:16] in said and "dml_" not in said
+    assert read_hash(path)[:16] in said
+    assert "dml_" not in said

@@ -80,7 +80,8 @@ def test_a_flood_pushes_out_only_its_own_kind(limit: str, monkeypatch: pytest.Mo
     for number in range(100):
         log.ok(submitted(f"job-{number}", "vision"))
     kept = Counter(one[0] for one in trail(log, "vision"))
-    assert kept["create-project"] == 1 and 15 <= kept["submit-job"] <= 20
+    assert kept["create-project"] == 1
+    assert 15 <= kept["submit-job"] <= 20
     assert trail(log, "vision")[-1][1] == "job-99"
     assert trail(log, "default") == [("submit-job", "job-quiet", "ok")]
     assert log.state.audit.kept == kept.total() + 1

@@ -75,11 +75,13 @@ class TestTokens:
         self, api: Api, admin: dict[str, str], wrong: dict[str, Any]
     ) -> None:
         reply = await create(api, admin, **wrong)
-        assert reply.status == 400 and reply.json["field"].startswith(*wrong)
+        assert reply.status == 400
+        assert reply.json["field"].startswith(*wrong)
 
     async def test_an_open_cluster_says_how_to_get_accounts(self, api: Api) -> None:
         reply = await create(api, {})
-        assert reply.status == 409 and "--auth" in reply.json["detail"]
+        assert reply.status == 409
+        assert "--auth" in reply.json["detail"]
 
     @pytest.mark.usefixtures("admin")
     async def test_a_projects_admin_grants_no_more_than_they_hold(self, api: Api) -> None:
@@ -122,7 +124,9 @@ class TestTokens:
 class TestSessions:
     async def test_the_cookie_is_guarded(self, api: Api, admin: dict[str, str]) -> None:
         cookie = (await api.call("POST", "/api/session", headers=admin)).headers["Set-Cookie"]
-        assert "HttpOnly" in cookie and "SameSite=Strict" in cookie and "Secure" not in cookie
+        assert "HttpOnly" in cookie
+        assert "SameSite=Strict" in cookie
+        assert "Secure" not in cookie
         assert admin["Authorization"][-48:] not in cookie
         proxied = admin | {"Origin": "https://train.example", "Sec-Fetch-Site": "same-origin"}
         assert (

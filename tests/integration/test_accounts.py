@@ -102,5 +102,6 @@ async def test_from_the_founding_to_the_way_back_in(tmp_path: Path) -> None:
             assert len((await at_a.tokens())["tokens"]) == 2
 
     logs = "".join(node.log_path.read_text() for node in nodes)
-    assert str(first_file) in logs and '"action":"revoke-token"' in logs
+    assert str(first_file) in logs
+    assert '"action":"revoke-token"' in logs
     assert not any(token[-48:] in logs for token in (admin, revoked, rescue))

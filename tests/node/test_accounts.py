@@ -39,7 +39,8 @@ async def test_a_node_that_died_goes_on_with_its_candidate(tmp_path: Path, appli
     candidate = (tmp_path / admin_token.CANDIDATE_NAME).read_text()
     async with running(node, tmp_path):
         await until(final.exists, "the token is in its file")
-    assert final.read_text() == candidate and stat.S_IMODE(final.stat().st_mode) == 0o600
+    assert final.read_text() == candidate
+    assert stat.S_IMODE(final.stat().st_mode) == 0o600
     assert list(node.state().accounts.tokens) == [id_of(candidate.strip())]
 
 
