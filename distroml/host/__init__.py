@@ -1,2 +1,2 @@
-"""What the machine, or the container, allows a node: processors, memory, open files, and children
-to reap."""
+"""What the machine, or the container, allows a node (processors, memory, open files, children to reap), and the kernel's
+means of confining a process: users, mount namespaces and control groups."""

@@ -28,6 +28,7 @@ from distroml.model import (
 from distroml.reports import WorkerPhase
 from distroml.runtime.agent.log_tail import log_path
 from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.environments.secrets import directory_of
 from distroml.store_urls import StoreSettings
 
 _AT_WORK = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING})
@@ -44,6 +45,10 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
     stores: StoreSettings = StoreSettings()
     worker_threads: int = 1
     secrets_dir: Path | None = None
+
+    @property
+    def secrets_root(self) -> Path:
+        return self.secrets_dir or self.data_dir / "secrets"
 
     @property
     def log_dir(self) -> Path:
@@ -197,7 +202,7 @@ def worker_plan(
         run_dir=str(settings.run_dir(job.run_id)),
         blob_dir=str(settings.blob_dir),
         environments_dir=str(settings.data_dir / "environments"),
-        secrets_dir=str(settings.secrets_dir or settings.data_dir / "secrets"),
+        secrets_dir=str(directory_of(settings.secrets_root, job.project)),
     )
 
 

@@ -14,12 +14,16 @@ import os
 import signal
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
+from distroml.errors import InvalidSpec
 from distroml.reports import WorkerPhase
 from distroml.runtime.agent.local_worker import LocalWorker, failure_of
 from distroml.runtime.agent.process_state import is_stopped
 from distroml.runtime.agent.roster import Roster
 from distroml.runtime.agent.spawner import WorkerId
 from distroml.runtime.agent.worker_output import WorkerOutput
+from distroml.runtime.control.error_text import summary_of
 from distroml.runtime.control.messages import PULSE_S
 
 KILL_AGAIN_S = 2.0
@@ -96,6 +100,9 @@ class Exits:
 
     def not_started(self, local: LocalWorker, why: object) -> None:
         """A worker that could not be forked."""
+        if isinstance(why, InvalidSpec):  # as if it had raised that, so that it is not tried again
+            error = summary_of(why)
+            local.update(failure=replace(failure_of(error), traceback=error))
         local.excuse = f"the worker could not be started: {why}"
         self._end(local, exit_code=1)
 

@@ -66,6 +66,8 @@ class LocalWorker:
         self.said_hello = False
         self.adopted = False
         """Whether an earlier agent spawned it."""
+        self.uid: int | None = None
+        """Its user, if this agent spawned it in a sandbox."""
         self.stop_sent = False
         self._vacated = 0
         """The generation that it was last asked to end with a checkpoint."""

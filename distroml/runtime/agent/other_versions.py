@@ -12,18 +12,15 @@ import contextlib
 import logging
 import os
 import signal
-import socket
-import struct
 from pathlib import Path
 
+from distroml.host.users import peer_of
 from distroml.runtime.control.messages import Close, encode_frame
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, forkserver_name
 
 END_TIMEOUT_S = 2.0
 """How long a forkserver may take to end its workers before it is killed."""
 READ_BYTES = 64 * 1024
-_PEER = struct.Struct("3i")
-"""Process, user and group of ``SO_PEERCRED`` (unix(7))."""
 
 _log = logging.getLogger(__name__)
 
@@ -57,14 +54,9 @@ async def _end(path: Path) -> None:
             while await reader.read(READ_BYTES):
                 pass  # ignore its messages: they use the other version's protocol
     except TimeoutError:
-        os.kill(_peer_pid(writer), signal.SIGKILL)  # the kernel ends its workers with it
+        pid = peer_of(writer.get_extra_info("socket")).pid
+        os.kill(pid, signal.SIGKILL)  # the kernel ends its workers with it
     except ConnectionError:
         pass  # it ended before it had read everything
     finally:
         writer.close()
-
-
-def _peer_pid(writer: asyncio.StreamWriter) -> int:
-    connection = writer.get_extra_info("socket")
-    given = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
-    return int(_PEER.unpack(given)[0])

@@ -17,7 +17,7 @@ from distroml.runtime.agent.spawner import WorkerId
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.control.messages import Hello, Join, Running, WorkerPlan
-from distroml.runtime.environments.secrets import look_up
+from distroml.runtime.environments.secrets import all_values, look_up_for
 
 WORKERS_PER_INCARNATION = 1_000_000
 """Worker ids never repeat: each incarnation has its own range of this size."""
@@ -46,7 +46,7 @@ class Roster:
         self._spawns += 1
         worker = self._settings.incarnation * WORKERS_PER_INCARNATION + self._spawns
         plan = worker_plan(job, worker, join, self._settings, self._control_path)
-        plan = replace(plan, secrets=look_up(Path(plan.secrets_dir), job.spec.secrets))
+        plan = replace(plan, secrets=look_up_for(plan))
         fact = WorkerFact(
             job_id=plan.job_id,
             run_id=plan.run_id,
@@ -77,8 +77,7 @@ class Roster:
         local = LocalWorker(fact, Path(told.log_path), now_s, from_end=True)
         local.adopted = True
         # It may end before it has said which secrets it has.
-        secrets_dir = self._settings.secrets_dir or self._settings.data_dir / "secrets"
-        local.tail.mask.add(look_up(secrets_dir).values())
+        local.tail.mask.add(all_values(self._settings.secrets_root))
         self.workers[told.run_id, told.worker] = local
         self._by_pid[told.pid] = told.run_id, told.worker
         return local

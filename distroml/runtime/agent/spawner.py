@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.host import open_files
-from distroml.levels import FIRST, beyond, sparing
+from distroml.levels import FIRST, as_of, beyond
 from distroml.runtime.agent.other_versions import end_other_versions
 from distroml.runtime.control.framing import BadFrame, read_messages
 from distroml.runtime.control.host_clock import clock_environment
@@ -43,6 +43,7 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.coordinator.evidence import signal_name
 from distroml.runtime.environments.secrets import without_secrets
+from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.spec import JobSpec
 from distroml.spec_scripts import variables_of
 
@@ -60,6 +61,8 @@ ADOPT_TIMEOUT_S = AGENT_GRACE_S
 """How long an earlier agent's forkserver, which may be busy, is waited for; later its workers have given up."""
 ADOPT_PAUSE_S = 0.05
 """Pause before a retry if it closed the connection without listing its workers."""
+WORKER_LEVEL = 4
+"""The newest level that brought a field of specifications on which workers act; later ones are for nodes."""
 
 _log = logging.getLogger(__name__)
 
@@ -103,9 +106,16 @@ class Spawner:
 
     Args:
         listen: Unix socket at which the forkserver waits for the next agent if this one dies.
+        sandboxes: None where workers run as the node's user.
     """
 
-    def __init__(self, log_path: Path, events: SpawnEvents, listen: Path) -> None:
+    def __init__(
+        self, log_path: Path, events: SpawnEvents, listen: Path, sandboxes: Sandboxes | None = None
+    ) -> None:
+        self._sandboxes = sandboxes
+        self._isolation = sandboxes.settings.fingerprint if sandboxes else ""
+        self._workers = 0
+        """How many the forkserver has, or was asked for."""
         self._log_path = log_path
         self._events = events
         self._listen = listen
@@ -154,21 +164,28 @@ class Spawner:
     def ready_for(self, spec: JobSpec) -> bool:
         """Whether a worker with this specification can be asked for.
 
-        A forkserver that an earlier version started, and that does not know a field of it, is replaced.
+        A forkserver of an earlier version that could not run it is replaced, but only once it has no workers.
         """
-        if self.ready and (field := beyond(self._level, spec)):
+        if not self.ready or self._level >= WORKER_LEVEL:
+            return self.ready
+        field = beyond(self._level, _up_to(WORKER_LEVEL, spec))
+        if field and not self._workers:
             self.replace(f"an earlier version started it, which does not know {field}")
             self.ready = False
-        return self.ready
+        return not field
 
     def spawn(self, plan: WorkerPlan) -> None:
         """Ask for one worker; ``spawned`` or ``failed`` answers, or ``lost`` if all is over."""
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
-        # The forkserver may be one that an earlier version started, which knows fewer fields.
         env = {} if plan.spec.script else variables_of(plan.spec.env)
-        plan = msgspec.structs.replace(plan, spec=sparing(plan.spec))
-        self._writer.write(encode_frame(Spawn(plan=plan, env=env)))
+        # The forkserver may be one that an earlier version started, which knows fewer fields.
+        plan = msgspec.structs.replace(plan, spec=as_of(self._level, plan.spec))
+        spawn = Spawn(plan=plan, env=env)
+        if self._sandboxes is not None:
+            spawn = _sealed(spawn, self._sandboxes.plan_path(plan.worker))
+        self._writer.write(encode_frame(spawn))
+        self._workers += 1
 
     async def _keep_running(self) -> None:
         pause_s = RESTART_FIRST_S
@@ -250,6 +267,9 @@ class Spawner:
         return was_ready
 
     async def _launch(self, channel: socket.socket) -> asyncio.subprocess.Process:
+        inherited = (
+            self._sandboxes.settings.passed_on(os.environ) if self._sandboxes else os.environ
+        )
         with self._log_path.open("ab") as log:
             if log.tell() > MAX_LOG_BYTES:
                 log.truncate(0)
@@ -263,16 +283,20 @@ class Spawner:
                 str(self._listen),
                 "--open-files",
                 str(open_files.INHERITED),
+                f"--isolation={self._isolation}",
                 pass_fds=(channel.fileno(),),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env=environment(os.environ) | clock_environment(),
+                env=environment(inherited) | clock_environment(),
             )
 
     def _handle(self, message: FromForkserver) -> None:
         match message:
+            case Ready(pid=pid, isolation=isolation) if isolation != self._isolation:
+                self._pid = pid
+                self.replace("it was started with other settings for keeping jobs apart")
             case Ready(pid=pid, level=level):
                 self._pid, self._level = pid, level
                 self.ready, self.unfit = True, ""
@@ -281,17 +305,20 @@ class Spawner:
             case Unfit(reason=reason):
                 self._told = reason
             case Running():
+                self._workers += 1
                 self._events.running(message)
             case Spawned(run_id=run_id, worker=worker, pid=pid):
                 self._events.spawned((run_id, worker), pid)
             case SpawnFailed(run_id=run_id, worker=worker, reason=reason):
+                self._workers -= 1
                 self._events.failed((run_id, worker), reason)
             case Exited(pid=pid, status=status):
+                self._workers -= 1
                 self._events.exited(pid, status)
 
     async def _end(self) -> None:
         """Have the forkserver kill its workers and exit, and wait for it."""
-        self.ready = False
+        self.ready, self._workers = False, 0
         pid, process = self.pid, self._process
         self._process = self._pid = None
         if self._writer is not None:
@@ -311,6 +338,18 @@ class Spawner:
             if process is not None:
                 await process.wait()
         self._exit_code = process.returncode if process is not None else None
+
+
+def _up_to(level: int, spec: JobSpec) -> JobSpec:
+    """With the defaults of all newer fields."""
+    return msgspec.convert(msgspec.to_builtins(as_of(level, spec)), JobSpec)
+
+
+def _sealed(spawn: Spawn, path: Path) -> Spawn:
+    """Put a message into a file, and return one without the job's specification and secrets."""
+    path.write_bytes(msgspec.msgpack.encode(spawn))
+    bare = msgspec.structs.replace(spawn.plan, spec=JobSpec(), secrets={}, join=None)
+    return Spawn(plan=bare, sealed=str(path))
 
 
 def _end_of(exit_code: int | None) -> str:

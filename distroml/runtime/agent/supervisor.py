@@ -14,14 +14,17 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from distroml.consensus.state import ClusterState
+from distroml.errors import InvalidSpec
 from distroml.model import CheckpointStatus, Job
 from distroml.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, duties, next_join
+from distroml.runtime.agent.confinement import Confinement
 from distroml.runtime.agent.exits import Exits, kill_group
 from distroml.runtime.agent.key_exchange import KeyExchange, have_joined
 from distroml.runtime.agent.local_worker import LocalWorker, Misbehaved
@@ -34,6 +37,7 @@ from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGen
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
 from distroml.runtime.folder.service import FolderService
+from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.replicas.for_workers import ALONE, ForWorkers
 
 ADOPT_TIMEOUT_S = 4.0
@@ -55,6 +59,7 @@ class Supervisor:
             settings say.
         copies: keeps copies of shards on other nodes, and brings what workers are to read.
         folders: does the same for code and the working directories of scripts.
+        sandboxes: None where workers run as the node's user.
         spawner: makes what forks the workers.
         monotonic: seconds of a clock that only goes forward.
     """
@@ -70,7 +75,8 @@ class Supervisor:
         rank_host: Callable[[], str] = lambda: "",
         copies: ForWorkers = ALONE,
         folders: FolderService | None = None,
-        spawner: Callable[[Path, SpawnEvents, Path], Spawner] = Spawner,
+        sandboxes: Sandboxes | None = None,
+        spawner: Callable[[Path, SpawnEvents, Path], Spawner] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._settings = settings
@@ -79,6 +85,7 @@ class Supervisor:
         self._arrived = arrived
         self._rank_host = rank_host
         self._copies, self._folders = copies, folders
+        self._confinement = Confinement(settings, sandboxes)
         self._monotonic = monotonic
         self._state = self._active = ClusterState()
         """The replicated state, and the same reduced to the few active jobs."""
@@ -92,7 +99,8 @@ class Supervisor:
         self._converging = False
         self._changed_meanwhile = False
         self._server = WorkerServer(
-            socket_path(settings.data_dir),
+            sandboxes.control_path if sandboxes else socket_path(settings.data_dir),
+            mode=0o666 if sandboxes else 0o600,
             connected=self._on_connected,
             received=self._on_message,
             closed=self._on_closed,
@@ -107,7 +115,7 @@ class Supervisor:
             replace_spawner=lambda why: self._spawner.replace(why),
             monotonic=monotonic,
         )
-        self._spawner = spawner(
+        self._spawner = (spawner or partial(Spawner, sandboxes=sandboxes))(
             settings.data_dir / "forkserver.log",
             SpawnEvents(
                 ready=self._look_again,
@@ -164,6 +172,7 @@ class Supervisor:
             if local.alive:
                 self._output.ship_log(local, final=True)
         await self._server.stop()
+        await self._confinement.close()
         if self._folders is not None:
             await self._folders.stop()
 
@@ -306,8 +315,13 @@ class Supervisor:
             # A restored data directory may hold an old log of this name, whose lines must not be
             # reported again.
             path.unlink(missing_ok=True)
+            plan = self._confinement.prepare(plan, self._state.project(job.project))
+            local.uid = plan.sandbox.user.uid if plan.sandbox else None
             self._spawner.spawn(plan)
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, InvalidSpec) as error:
+            if join is None:  # the end of a spare would have the next one spawned at once
+                del self._workers[plan.run_id, plan.worker]
+                return
             self._exits.not_started(local, error)
         self._changed()
 
@@ -329,6 +343,10 @@ class Supervisor:
             kill_group(pid)
             return
         self._roster.runs_as(worker, pid)
+        try:
+            self._confinement.limits.enforce(worker[1], pid)
+        except OSError as error:
+            self._exits.give_up(local, f"its limits cannot be applied: {error}")
         self._look_again()
 
     def _on_spawn_failed(self, worker: WorkerId, reason: str) -> None:
@@ -339,6 +357,7 @@ class Supervisor:
     def _on_exited(self, pid: int, status: int) -> None:
         local = self._roster.ended(pid)
         if local is not None and local.alive:
+            local.excuse = self._confinement.limits.explain(local.fact.worker, status)
             self._exits.gone(local, status)
 
     # --- what workers tell ---
@@ -347,7 +366,7 @@ class Supervisor:
         local = self._workers.get(link.worker)
         if local is None or not local.alive or local.said_hello:
             return False
-        if local.fact.pid not in (None, link.pid):
+        if not self._confinement.is_genuine(link, local):
             return False
         local.link = link
         local.said_hello = True
@@ -378,6 +397,7 @@ class Supervisor:
         if local is None or not local.alive:
             return
         local.heard_s = self._monotonic()
+        message = self._confinement.checked(local.fact, message)
         if isinstance(
             message, control.Progress | control.Parked | control.Failed | control.Finished
         ):
@@ -437,6 +457,9 @@ class Supervisor:
         self._exits.tend()
 
     def _prune_when_due(self) -> None:
+        if self._current():  # by then the workers of an earlier agent are known
+            alive = {worker for (_, worker), local in self._workers.items() if local.alive}
+            self._confinement.limits.sweep(alive)
         if self._folders is not None:
             busy = {run_id for (run_id, _), local in self._workers.items() if local.alive}
             self._folders.sweep_when_due(self._settings.runs_dir, busy)

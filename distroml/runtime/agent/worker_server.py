@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from distroml.errors import UNDECODABLE
+from distroml.host.users import peer_of
 from distroml.runtime.agent.spawner import WorkerId
 from distroml.runtime.control.messages import FrameReader, FromWorker, Hello, ToWorker, encode_frame
 
@@ -41,6 +42,7 @@ class WorkerLink:
         self.worker: WorkerId = (hello.run_id, hello.worker)
         self.hello = hello
         self.pid = hello.pid
+        self.peer = peer_of(transport.get_extra_info("socket"))
         self._transport = transport
 
     def send(self, message: ToWorker) -> None:
@@ -62,6 +64,7 @@ class WorkerServer:
 
     Args:
         path: of the socket; made anew at start.
+        mode: of the socket.
         connected: called with each worker's link after its ``Hello``; returns False to refuse it.
         received: called with each later message; an exception closes the connection.
         closed: called in the end with the link of each worker that was not refused, and why the connection was
@@ -72,11 +75,12 @@ class WorkerServer:
         self,
         path: Path,
         *,
+        mode: int = 0o600,
         connected: Callable[[WorkerLink], bool],
         received: Callable[[WorkerId, FromWorker], None],
         closed: Callable[[WorkerLink, str], None],
     ) -> None:
-        self.path = path
+        self.path, self._mode = path, mode
         self._connected = connected
         self._received = received
         self._closed = closed
@@ -86,11 +90,11 @@ class WorkerServer:
         """Buffer of all connections: each one takes what it has read before the next one reads."""
 
     async def start(self) -> None:
-        """Listen on the socket, which only this user can open."""
+        """Listen on the socket."""
         self.path.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_unix_server(lambda: _Connection(self), path=self.path)
-        os.chmod(self.path, 0o600)
+        os.chmod(self.path, self._mode)
 
     async def stop(self) -> None:
         """Close all connections."""

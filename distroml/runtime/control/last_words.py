@@ -9,6 +9,7 @@ nothing new.
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import socket
 import struct
@@ -16,47 +17,46 @@ import struct
 SEND_TIMEOUT_S = 1.0
 """How long an agent that does not read can hold up the forkserver."""
 MAX_MESSAGE_BYTES = 1024 * 1024
-_PID = struct.Struct(">q")
+_DESCRIPTOR = struct.Struct("i")
 
 
 class LastWords:
-    """The forkserver's side: one channel for all of its workers."""
+    """The forkserver's side of one worker's channel, in which the message waits."""
 
     def __init__(self) -> None:
-        self.inbox, self.channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        """Messages arrive at the first; workers inherit the other one for ``leave``."""
-        self.inbox.setblocking(False)
-        self._kept: dict[int, tuple[bytes, socket.socket]] = {}
+        self._inbox, self.channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        """The worker inherits the second for ``leave``."""
+        self._inbox.setblocking(False)
 
-    def take(self) -> None:
-        """Keep what workers have left since."""
-        while True:
-            try:
-                data, descriptors, _, _ = socket.recv_fds(self.inbox, MAX_MESSAGE_BYTES, 1)
-            except OSError:
-                return
-            if len(data) < _PID.size or not descriptors:
-                return
-            (pid,) = _PID.unpack_from(data)
-            self._drop(pid)
-            self._kept[pid] = data[_PID.size :], socket.socket(fileno=descriptors[0])
+    def pass_on(self) -> None:
+        """Send the last message of the worker, which has ended, if it left one."""
+        # Not on the heap, where workers that are forked later would find it.
+        with contextlib.suppress(OSError), mmap.mmap(-1, MAX_MESSAGE_BYTES) as buffer:
+            size, rights, _, _ = self._inbox.recvmsg_into(
+                [buffer], socket.CMSG_LEN(_DESCRIPTOR.size)
+            )
+            for _, _, data in rights:
+                with memoryview(buffer)[:size] as message:
+                    _send(message, *_DESCRIPTOR.unpack(data))
 
-    def pass_on(self, pid: int) -> None:
-        """Send the last message of a worker that has ended, if it left one."""
-        self.take()
-        if pid in self._kept:
-            message, agent = self._kept[pid]
-            with contextlib.suppress(OSError):
-                agent.settimeout(SEND_TIMEOUT_S)
-                agent.sendall(message)
-            self._drop(pid)
+    def close(self) -> None:
+        self._inbox.close()
 
-    def _drop(self, pid: int) -> None:
-        if pid in self._kept:
-            self._kept.pop(pid)[1].close()
+
+def _send(message: memoryview, descriptor: int) -> None:
+    try:
+        agent = socket.socket(fileno=descriptor)
+    except OSError:
+        os.close(descriptor)
+        raise
+    with agent:
+        # The worker chose the socket, and other kinds act on the privileges of who writes.
+        if (agent.family, agent.type) == (socket.AF_UNIX, socket.SOCK_STREAM):
+            agent.settimeout(SEND_TIMEOUT_S)
+            agent.sendall(message)
 
 
 def leave(channel: socket.socket, message: bytes, agent: socket.socket) -> None:
-    """In the worker: have ``message`` sent to ``agent`` when this process has ended."""
+    """In the worker, once: have ``message`` sent to ``agent`` when this process has ended."""
     with contextlib.suppress(OSError):  # then only a process that ends in order can say it
-        socket.send_fds(channel, [_PID.pack(os.getpid()), message], [agent.fileno()])
+        socket.send_fds(channel, [message], [agent.fileno()])

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.commands import CommitFolder
+from distroml.host.sandbox import Sandbox
 from distroml.model import Checkpoint, FailureKind, KeptFolder
 from distroml.reports import (
     Marks,
@@ -27,7 +28,7 @@ from distroml.reports import (
 )
 from distroml.runtime.control.barrier import BarrierName, BarrierValue
 from distroml.spec import JobSpec
-from distroml.store_urls import StoreSettings
+from distroml.store_urls import LOCAL, StoreSettings
 
 MAX_FRAME_BYTES = 4 * 1024 * 1024
 HEADER = struct.Struct(">I")
@@ -104,6 +105,14 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     secrets_dir: str = ""
     secrets: dict[str, str] = {}
     """Those that the job names, as far as the node has them."""
+    cgroups: tuple[str, ...] = ()
+    """Directories of the control groups that limit it."""
+    sandbox: Sandbox | None = None
+    """None: it runs as the node's user."""
+
+    def store_for(self, name: str) -> str:
+        """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""
+        return name if self.sandbox is None else LOCAL
 
 
 class MetricRecord(Struct, frozen=True, array_like=True):
@@ -368,6 +377,8 @@ class Spawn(Struct, frozen=True, tag=True, kw_only=True):
 
     plan: WorkerPlan
     env: dict[str, str] = {}
+    sealed: str = ""
+    """A file with the real message, which only the new process reads: later workers inherit the forkserver's memory."""
 
 
 class Close(Struct, frozen=True, tag=True, kw_only=True):
@@ -380,6 +391,8 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
     pid: int
     level: int = 3
     """The newest level whose specifications it can read (``distroml.levels``)."""
+    isolation: str = ""
+    """Fingerprint of the settings by which its workers are kept apart; empty: they are not."""
 
 
 class Unfit(Struct, frozen=True, tag=True, kw_only=True):

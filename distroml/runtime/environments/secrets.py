@@ -1,6 +1,7 @@
 """The secrets that a node was given, and those of them that a job gets.
 
 A job has their names only. The agent looks up the values when it starts a worker, so they never leave their node.
+Each project has a directory of them; the files at the top and the node's variables are the default project's.
 """
 
 from __future__ import annotations
@@ -11,12 +12,32 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from distroml.errors import InvalidSpec
+from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.text.decoding import Unreadable, decode
 
 PREFIX = "DISTROML_SECRET_"
+PROJECTS = "projects"
+NODE_CREDENTIALS = frozenset({"DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CREDENTIALS_FILE"})
 MAX_SECRET_BYTES = 64 * 1024
 """Linux starts no process with a variable of more than twice this."""
+
+
+def directory_of(root: Path, project: str) -> Path:
+    """Where a project's secrets are, below the node's directory of secrets."""
+    return root if project == DEFAULT_PROJECT else root / PROJECTS / project
+
+
+def look_up_for(plan: WorkerPlan, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Those that a job names, as far as its project has them on this node."""
+    variables = environ if plan.spec.project == DEFAULT_PROJECT else {}
+    return look_up(Path(plan.secrets_dir), plan.spec.secrets, variables)
+
+
+def all_values(root: Path) -> set[str]:
+    """The secrets of all projects, to be masked."""
+    directories = (root, *root.glob(f"{PROJECTS}/*"))
+    return {value for directory in directories for value in look_up(directory).values()}
 
 
 def look_up(
@@ -36,7 +57,11 @@ def look_up(
 
 def without_secrets(environ: Mapping[str, str]) -> dict[str, str]:
     """A node's variables that every job may see."""
-    return {key: value for key, value in environ.items() if not _secret_in(key)}
+    return {
+        key: value
+        for key, value in environ.items()
+        if not _secret_in(key) and _bare(key) not in NODE_CREDENTIALS
+    }
 
 
 def secrets_of(plan: WorkerPlan) -> dict[str, str]:
@@ -59,12 +84,19 @@ def _why_missing(plan: WorkerPlan, name: str) -> str:
     except (OSError, Unreadable) as error:
         why = error.strerror if isinstance(error, OSError) else error
         return f"node '{plan.node}' cannot use its secret {name}: {why}. Correct the file {file}"
+    if plan.spec.project != DEFAULT_PROJECT:
+        return f"node '{plan.node}' has no secret {name} for project '{plan.spec.project}'. Put it into the file {file}"
     return f"node '{plan.node}' has no secret {name}. Start the node with {PREFIX}{name}, or put it into the file {file}"
 
 
+def _bare(variable: str) -> str:
+    """An env file's first variable may begin with a byte-order mark."""
+    return variable.strip("\ufeff \t")
+
+
 def _secret_in(variable: str) -> str:
-    """Name of the secret that a variable holds; an env file's first variable may begin with a byte-order mark."""
-    name = variable.strip("\ufeff \t")
+    """Name of the secret that a variable holds."""
+    name = _bare(variable)
     return name.removeprefix(PREFIX) if name.startswith(PREFIX) else ""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from pathlib import Path
@@ -14,6 +15,7 @@ from distroml.commands import CommitFolder, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
 from distroml.host.marked import kill_marked
+from distroml.host.user_directory import remove_tree
 from distroml.model import Job, KeptFolder
 from distroml.runtime.control.messages import (
     FilesDone,
@@ -42,11 +44,22 @@ class TreeCopies(Protocol):
     async def spread(self, name: str, job: Job, /) -> object: ...
 
 
+class Handover(Protocol):
+    """Copies between the node's blobs and workers that cannot reach them."""
+
+    async def give(self, job: Job, tree: str, /) -> None: ...
+
+    async def take(self, job: Job, names: Collection[str], /) -> None: ...
+
+    def clear(self, run_id: str, /) -> None: ...
+
+
 class FolderService:
     """Keeps nothing that an agent which comes back would miss: workers repeat their requests.
 
     Args:
         current: whether ``state`` has all that was acknowledged before this node began.
+        handover: None where workers use the node's blobs themselves.
     """
 
     def __init__(
@@ -56,7 +69,9 @@ class FolderService:
         state: Callable[[], ClusterState],
         current: Callable[[], bool],
         propose: Callable[[CommitFolder], Awaitable[Outcome]],
+        handover: Handover | None = None,
     ) -> None:
+        self._handover = handover
         self._blobs, self._state, self._current, self._propose = blobs, state, current, propose
         self._tasks: set[asyncio.Task[None]] = set()
         self._sweeping: asyncio.Task[None] | None = None
@@ -95,17 +110,25 @@ class FolderService:
         folder = job.folder or KeptFolder()
         match request:
             case NeedCode() if job.spec.code:
-                await self._bring(job.spec.code, job)
+                await self._supply(job.spec.code, job)
             case NeedFolder():
                 for name in folder.trees:  # in turn, since they share most of their blobs
-                    await self._bring(name, job)
+                    await self._supply(name, job)
             case KeepFolder(commit=commit) if commit.since >= folder.since:
-                for name in {commit.base, commit.part.tree} - {"", *folder.trees}:
+                new = {commit.base, commit.part.tree} - {"", *folder.trees}
+                if self._handover is not None:
+                    await self._handover.take(job, new)
+                for name in new:
                     await self._blobs.spread(name, job)
                 # A refusal says that the run has gone on, which the worker is about to hear.
                 outcome = await self._propose(commit)
                 return (await self._job(job_id, outcome.index)).folder or folder
         return folder
+
+    async def _supply(self, name: str, job: Job) -> None:
+        await self._bring(name, job)
+        if self._handover is not None:
+            await self._handover.give(job, name)
 
     async def _bring(self, name: str, job: Job) -> None:
         for _ in range(AWAY_ATTEMPTS):
@@ -140,20 +163,30 @@ class FolderService:
             if job is not None and not job.terminal:
                 continue
             try:
-                if (
-                    path.name not in self._vacated
-                ):  # kill processes that left their worker's process group
-                    await asyncio.to_thread(kill_marked, path)
+                if path.name not in self._vacated:
+                    await asyncio.to_thread(self._vacate, path)
                     self._vacated.add(path.name)
                 run = RunDirectory(path)
                 if job is None or not (run.only_copy.exists() or run.set_aside.exists()):
-                    await asyncio.to_thread(remove, path)
+                    await asyncio.to_thread(_remove_run, path)
                     self._vacated.remove(path.name)
             except OSError as error:
                 _log.debug("%s cannot be removed yet: %s", path, error)
+
+    def _vacate(self, run_dir: Path) -> None:
+        kill_marked(run_dir)  # processes that left their worker's process group
+        if self._handover is not None:
+            self._handover.clear(run_dir.name)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def _remove_run(run_dir: Path) -> None:
+    if run_dir.lstat().st_uid == os.geteuid():
+        remove(run_dir)
+    else:
+        remove_tree(run_dir)

@@ -14,7 +14,7 @@ from distroml.runtime.replicas.bringing import Bringer
 from distroml.runtime.replicas.cluster_store import ClusterStore
 from distroml.runtime.replicas.exchange import Exchange, Links
 from distroml.runtime.replicas.fetching import Fetcher
-from distroml.runtime.replicas.for_workers import ForWorkers
+from distroml.runtime.replicas.for_workers import ForWorkers, Handover
 from distroml.runtime.replicas.keeping import Keeper, Neighbours
 from distroml.runtime.replicas.own_copies import OwnCopies
 from distroml.runtime.replicas.upkeep import Upkeep
@@ -41,6 +41,7 @@ class Copies:
         shared: returns once other nodes have what this one has recorded of a job by now.
         landed: called with the path of each file that came from another node.
         leaving: whether this node is about to stop.
+        handover: None where workers use the stores themselves.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class Copies:
         shared: Callable[[str], Awaitable[None]] | None = None,
         landed: Callable[[str], None] = lambda path: None,
         leaving: Callable[[], bool] = lambda: False,
+        handover: Handover | None = None,
     ) -> None:
         self._node, self._voters = node, voters
         self._state, self._current, self._leaving = state, current, leaving
@@ -66,7 +68,7 @@ class Copies:
         self._keeper = Keeper(node, self._exchange, self.neighbours, self._replicas)
         self.bringer = Bringer(node, self.own, self._fetcher, self.neighbours)
         self.store = ClusterStore(self.own, self._exchange, self._keeper)
-        self.for_workers = ForWorkers(self._keeper, self.bringer, state, current, shared)
+        self.for_workers = ForWorkers(self._keeper, self.bringer, state, current, shared, handover)
         self.upkeep = Upkeep(
             node,
             voters,

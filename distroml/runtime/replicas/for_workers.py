@@ -18,8 +18,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, StoreError
+from distroml.model import Checkpoint, Job
 from distroml.reports import ShardFact, WorkerFact, kind_of
 from distroml.runtime.checkpoint.manifest import checkpoint_directory
 from distroml.runtime.checkpoint.stores.opening import LOCAL
@@ -69,6 +72,14 @@ class Saver(Protocol):
     def end_copying(self, step: int, word: ShardDurable | ShardAbandoned) -> None: ...
 
 
+class Handover(Protocol):
+    """Copies between the stores and workers that cannot reach them."""
+
+    async def take(self, job: Job, shard: File, /) -> None: ...
+
+    async def give(self, job: Job, need: NeedCheckpoint, /) -> None: ...
+
+
 class _Shard(NamedTuple):
     """A shard that is durable on this node."""
 
@@ -96,6 +107,7 @@ class ForWorkers:
         current: whether that is all that was acknowledged before this node began; once true, it
             stays true.
         shared: returns once other nodes have what this one has recorded of a job by now.
+        handover: None where workers use the stores themselves.
     """
 
     def __init__(
@@ -105,8 +117,10 @@ class ForWorkers:
         state: Callable[[], ClusterState] = ClusterState,
         current: Callable[[], bool] = lambda: True,
         shared: Callable[[str], Awaitable[None]] | None = None,
+        handover: Handover | None = None,
     ) -> None:
-        self._keeper, self._bringer = keeper, bringer
+        self._keeper, self._bringer, self._handover = keeper, bringer, handover
+        self._caught_up = asyncio.Event()
         self._state, self._current, self._shared = state, current, shared
         self._lines: dict[tuple[str, int], _Line] = {}
         """By run and rank."""
@@ -130,7 +144,7 @@ class ForWorkers:
             case ShardDurable() if self.must_secure(local.fact.job_id):
                 self._take_shard(local, message, changed)
             case NeedCheckpoint():
-                self.supply(message, partial(_answer, local))
+                self.supply(message, partial(_answer, local), local.fact.job_id)
             case _:
                 return False
         return True
@@ -151,12 +165,14 @@ class ForWorkers:
         self.secure(local.fact.job_id, local.fact.run_id, message.shard, settled)
 
     def must_secure(self, job_id: str) -> bool:
-        """Whether something must be on other nodes before a shard of a job counts, or may have to be."""
+        """Whether something must be copied before a shard of a job counts, or may have to be."""
         if self._keeper is None:
             return False
         if not self._current():
             return True
-        return job_id in self._state().jobs and self._keeper.has_others
+        return job_id in self._state().jobs and (
+            self._keeper.has_others or self._handover is not None
+        )
 
     def secure(
         self, job_id: str, run_id: str, shard: ShardFact, then: Callable[[str], None]
@@ -172,6 +188,7 @@ class ForWorkers:
     def on_applied(self) -> None:
         """The log has changed: continue with what waited for that."""
         if self._current():
+            self._caught_up.set()
             for owner, line in list(self._lines.items()):
                 self._go_on(owner, line)
 
@@ -213,21 +230,21 @@ class ForWorkers:
         newest = self._state().jobs[shard.job_id].newest_checkpoint()
         return newest is not None and shard.step <= newest.step
 
-    def supply(self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]) -> None:
-        """Fetch the files that a worker asks for, then answer."""
+    def supply(
+        self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None], job_id: str = ""
+    ) -> None:
+        """Fetch the files that a worker of a job asks for, then answer."""
         if self._bringer is None:
             answer(CheckpointHere(number=need.number))
         else:
-            self._start(self._supply(self._bringer, need, answer))
+            self._start(self._supply(job_id, need, answer))
 
     async def _secure(self, owner: tuple[str, int], line: _Line, shard: _Shard) -> None:
-        assert self._keeper is not None  # or nothing is to be secured
-        duties: list[Awaitable[object]] = [self._records_shared(shard.job_id)]
-        if self._is_copied(shard.job_id):
-            duties.append(self._keeper.keep(shard.file, shard.job_id))
         problem = ""
         try:
-            await asyncio.gather(*duties)
+            await self._copy(shard)
+        except StoreError as error:
+            problem = f"rank {owner[1]}: {error}"
         except Exception as error:  # a defect; the shard must not count, nor wait for ever
             problem = f"rank {owner[1]}: {type(error).__name__}: {error}"
             raise
@@ -236,6 +253,24 @@ class ForWorkers:
             self._go_on(owner, line)
             if not self._stopped:
                 shard.then(problem)
+
+    async def _copy(self, shard: _Shard) -> None:
+        assert self._keeper is not None  # or nothing is to be secured
+        if self._handover is not None:
+            await self._handover.take(await self._job(shard.job_id), shard.file)
+            if not self._keeper.has_others:
+                return
+        duties: list[Awaitable[object]] = [self._records_shared(shard.job_id)]
+        if self._is_copied(shard.job_id):
+            duties.append(self._keeper.keep(shard.file, shard.job_id))
+        await asyncio.gather(*duties)
+
+    async def _job(self, job_id: str) -> Job:
+        if not self._current():
+            await self._caught_up.wait()
+        if (job := self._state().jobs.get(job_id)) is None:
+            raise StoreError(f"There is no job '{job_id}' any more.")
+        return job
 
     async def _records_shared(self, job_id: str) -> None:
         if self._shared is None:
@@ -251,18 +286,29 @@ class ForWorkers:
             )
 
     async def _supply(
-        self, bringer: Bringer, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]
+        self, job_id: str, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]
     ) -> None:
         answered = CheckpointHere(number=need.number)
         try:
-            if need.manifest_only:
-                await bringer.manifest(need.checkpoint)
+            if self._handover is None:
+                await self._bring(need)
             else:
-                await bringer.bring(need.checkpoint, mend=need.mend)
+                job = await self._job(job_id)
+                need = replace(need, checkpoint=_own_checkpoint(job, need.checkpoint))
+                await self._bring(need)
+                await self._handover.give(job, need)
         except DistroMLError as error:
             _log.error("a worker's checkpoint is not here: %s", error.detail)
             answered = CheckpointHere(number=need.number, problem=error.detail, kind=kind_of(error))
         answer(answered)
+
+    async def _bring(self, need: NeedCheckpoint) -> None:
+        if self._bringer is None or need.checkpoint.store != LOCAL:
+            return
+        if need.manifest_only:
+            await self._bringer.manifest(need.checkpoint)
+        else:
+            await self._bringer.bring(need.checkpoint, mend=need.mend)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -273,6 +319,14 @@ class ForWorkers:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.error("copies for a worker failed", exc_info=error)
+
+
+def _own_checkpoint(job: Job, asked: Checkpoint) -> Checkpoint:
+    """The log's record of a checkpoint that the job may read; the worker's could name any store and path."""
+    for one in (*job.checkpoints, job.initial):
+        if one is not None and one.manifest_sha256 == asked.manifest_sha256:
+            return one
+    raise StoreError(f"Job '{job.job_id}' has no such checkpoint of step {asked.step}.")
 
 
 def _answer(local: Saver, here: CheckpointHere) -> None:

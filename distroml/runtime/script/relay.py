@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-import struct
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Protocol
 
 from distroml.errors import UNDECODABLE
+from distroml.host.users import peer_of
 from distroml.runtime.control.console import say
 from distroml.runtime.control.messages import (
     Abort,
@@ -41,7 +41,6 @@ from distroml.runtime.script.relay_wire import (
 
 HANDOVER_FILE = "handover.safetensors"
 HANDOVER_TIMEOUT_S = 60.0
-_CREDENTIALS = struct.Struct("iII")
 
 
 class Agent(Protocol):
@@ -172,7 +171,7 @@ class Relay:
         while True:
             connection, _ = listener.accept()
             with connection:
-                if _user_of(connection) == os.geteuid():  # an abstract socket has no permissions
+                if peer_of(connection).uid == os.geteuid():  # an abstract socket has no permissions
                     self._attend(Channel(connection))
 
     def _attend(self, script: Channel) -> None:
@@ -210,8 +209,3 @@ class Relay:
 
 def _place(join: Join) -> tuple[int, int, int]:
     return join.rank, join.world_size, join.local_rank
-
-
-def _user_of(connection: socket.socket) -> int:
-    told = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(told)[1])

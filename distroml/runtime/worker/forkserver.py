@@ -27,8 +27,10 @@ from os import _exit  # the user's code may replace os._exit
 from pathlib import Path
 from typing import NoReturn
 
+import msgspec
+
 from distroml import levels
-from distroml.host import open_files
+from distroml.host import limits, open_files, sandbox
 from distroml.runtime.checkpoint.stores.opening import preload as preload_store
 from distroml.runtime.control import console
 from distroml.runtime.control.error_text import printed
@@ -69,15 +71,19 @@ class Forkserver:
     Args:
         agent: connected stream socket to the agent.
         listener: where the next agent connects; without it everything ends with the first agent.
+        isolation: see ``Ready``.
     """
 
-    def __init__(self, agent: socket.socket, listener: socket.socket | None = None) -> None:
+    def __init__(
+        self, agent: socket.socket, listener: socket.socket | None = None, isolation: str = ""
+    ) -> None:
+        self._isolation = isolation
         self._agent: socket.socket | None = agent
         self._listener = listener
         self._frames: FrameReader[Spawn | Close] = FrameReader(Spawn | Close)
         self._unsent: deque[bytes] = deque()
         self._workers: dict[int, Running] = {}
-        self._last_words = LastWords()
+        self._last_words: dict[int, LastWords] = {}
         self._orphaned_s: float | None = None
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -88,7 +94,6 @@ class Forkserver:
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         self._selector.register(self._wake_read, selectors.EVENT_READ)
-        self._selector.register(self._last_words.inbox, selectors.EVENT_READ)
         if self._listener is not None:
             self._listener.setblocking(False)
             self._selector.register(self._listener, selectors.EVENT_READ)
@@ -100,8 +105,6 @@ class Forkserver:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, READ_BYTES)
                     self._reap()
-                elif key.fileobj is self._last_words.inbox:
-                    self._last_words.take()
                 elif key.fileobj is self._listener:
                     self._accept()
                 elif key.fileobj is self._agent:
@@ -123,7 +126,7 @@ class Forkserver:
         self._selector.register(agent, selectors.EVENT_READ)
         self._unsent.extend(encode_frame(worker) for worker in self._workers.values())
         self._unsent.extend(ended)
-        self._send(Ready(pid=self._pid, level=levels.NEWEST))
+        self._send(Ready(pid=self._pid, level=levels.NEWEST, isolation=self._isolation))
 
     def _accept(self) -> None:
         assert self._listener is not None  # it is selected only if it exists
@@ -224,16 +227,13 @@ class Forkserver:
         if plan.spec.saves:
             preload_store(plan.spec.checkpointing.store)
         try:
-            pid = os.fork()
+            pid = self._fork(spawn, log)
         except OSError as error:
             why = f"fork: {error.strerror}"
             self._send(SpawnFailed(run_id=run_id, worker=worker, reason=why))
             return
         finally:
-            if os.getpid() == self._pid:
-                os.close(log)
-        if pid == 0:
-            become_worker(spawn, log, self._last_words.channel, self._pid)
+            os.close(log)
         self._workers[pid] = Running(
             job_id=plan.job_id, run_id=run_id, worker=worker, pid=pid, log_path=plan.log_path
         )
@@ -241,6 +241,15 @@ class Forkserver:
         with contextlib.suppress(OSError):
             os.setpgid(pid, pid)
         self._send(Spawned(run_id=run_id, worker=worker, pid=pid))
+
+    def _fork(self, spawn: Spawn, log: int) -> int:
+        last_words = LastWords()
+        with last_words.channel as heir:
+            pid = os.fork()
+            if pid == 0:
+                become_worker(spawn, log, heir, self._pid)
+        self._last_words[pid] = last_words
+        return pid
 
     def _reap(self) -> None:
         while self._workers:
@@ -252,7 +261,8 @@ class Forkserver:
             _kill_group(pid)
             _, status = os.waitpid(pid, 0)
             worker = self._workers.pop(pid)
-            self._last_words.pass_on(pid)
+            with contextlib.closing(self._last_words.pop(pid)) as last_words:
+                last_words.pass_on()
             if self._agent is None:  # the next one has to learn who that was
                 self._unsent.append(encode_frame(worker))
             self._send(Exited(pid=pid, status=os.waitstatus_to_exitcode(status)))
@@ -274,6 +284,8 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
         # kill the process.
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         _redirect(log, heir.fileno())
+        spawn = _unsealed(spawn)
+        _confine(spawn.plan, parent)
         os.environ.update(spawn.env)
         OWN_SECRETS.add(spawn.plan.secrets.values())
         _set_name(spawn.plan)
@@ -286,6 +298,22 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
     finally:
         # Not sys.exit: threads of Gloo may be blocked, and the program has been ended in order.
         _exit(code)
+
+
+def _unsealed(spawn: Spawn) -> Spawn:
+    if not spawn.sealed:
+        return spawn
+    data = Path(spawn.sealed).read_bytes()
+    os.unlink(spawn.sealed)
+    return msgspec.msgpack.decode(data, type=Spawn)
+
+
+def _confine(plan: WorkerPlan, parent: int) -> None:
+    limits.raise_oom_score()
+    limits.attach(os.getpid(), map(Path, plan.cgroups))
+    if plan.sandbox is not None:
+        sandbox.enter(plan.sandbox)
+        _die_with(parent)  # the kernel forgets it when the user changes
 
 
 def _live(plan: WorkerPlan, heir: socket.socket) -> int:
@@ -360,6 +388,7 @@ def main() -> NoReturn:
     parser.add_argument("--fd", type=int, required=True, help="descriptor of the agent's socket")
     parser.add_argument("--listen", type=Path, help="Unix socket at which the next agent connects")
     parser.add_argument("--open-files", type=int, help="how many files a worker may have open")
+    parser.add_argument("--isolation", default="", help="what to tell agents of how it was started")
     given = parser.parse_args()
     if given.open_files is not None:
         open_files.set_limit(given.open_files)
@@ -378,7 +407,7 @@ def main() -> NoReturn:
     gc.freeze()  # keeps the collector from touching, and so copying, the pages shared with workers
     if _is_gone(agent):
         sys.exit(0)  # a new agent has its own forkserver by now, which owns the socket
-    Forkserver(agent, _listen(given.listen) if given.listen else None).run()
+    Forkserver(agent, _listen(given.listen) if given.listen else None, given.isolation).run()
 
 
 if __name__ == "__main__":

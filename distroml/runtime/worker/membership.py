@@ -167,7 +167,7 @@ class Membership:
         """This process's checkpointer, set up for this rank of this generation."""
         prepared = self._prepared
         if prepared.checkpointer is None:
-            store = prepared.stores.of(self._spec.checkpointing.store)
+            store = prepared.stores.of(prepared.plan.store_for(self._spec.checkpointing.store))
             prepared.checkpointer = Checkpointer(
                 prepared.plan, store, self._link, prepared.committed
             )

@@ -176,7 +176,7 @@ class Settlement:
     def _read(self, checkpoint: Checkpoint) -> None:
         """Take the state of a checkpoint, whose files the agent has brought here where no store has them all."""
         supply, check = self._link.supply, self._group.check
-        if checkpoint.store != LOCAL:
+        if self._prepared.plan.store_for(checkpoint.store) != LOCAL:
             self._take_from(checkpoint)
             return
         supply.need(checkpoint, check=check)
@@ -188,7 +188,7 @@ class Settlement:
             self._take_from(checkpoint)
 
     def _take_from(self, checkpoint: Checkpoint) -> None:
-        store = self._prepared.stores.of(checkpoint.store)
+        store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         if self._join.weights_only:
             adapter, fresh = self._prepared.adapter, self._prepared.fresh
             blob = read_weights(store, checkpoint, Run(fresh).blob(adapter))

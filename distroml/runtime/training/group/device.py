@@ -7,6 +7,7 @@ runs before the worker was forked: CUDA does not survive a fork.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import fcntl
 import os
@@ -92,7 +93,14 @@ def claim(directory: Path, names: Sequence[str], timeout_s: float = CLAIM_TIMEOU
 
 
 def _lock(path: Path) -> bool:
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    """The file may be another user's: isolated workers of all projects see the same directory."""
+    with contextlib.suppress(FileExistsError):
+        path.touch(exist_ok=False)
+        path.chmod(0o666)
+    try:
+        file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+    except PermissionError:  # its maker is about to take it
+        return False
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -59,7 +59,7 @@ class Checkpointer:
             self._abandoned,
             codec="zstd" if saving.compression == "zstd" else "none",
             base=self._base if saving.delta else None,
-            scattered=saving.store == LOCAL,
+            scattered=plan.store_for(saving.store) == LOCAL,
         )
         self._identity: ShardIdentity | None = None
         self._newest: int | None = None
@@ -155,7 +155,7 @@ class Checkpointer:
         if checkpoint is None:
             return {}
         try:
-            if checkpoint.store == LOCAL:
+            if self._plan.store_for(checkpoint.store) == LOCAL:
                 self._link.supply.need(checkpoint, manifest_only=True)
             return base_for(
                 me.job_id, me.run_id, step, checkpoint, read_manifest(self._store, checkpoint)

@@ -1,0 +1,149 @@
+"""Turns a process of root into one of another user, with its own view of the file system (mount_namespaces(7)).
+
+The view is the host's, except for what is hidden, replaced or shown. Nothing changes for other processes.
+``python -m distroml.host.sandbox`` tries the sandbox on its standard input.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from distroml.host.users import User
+
+TRIAL_TIMEOUT_S = 60.0
+PRIVATE_UMASK = 0o077
+CLONE_NEWNS = 0x20000
+MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_SLAVE = 2, 4, 8, 1 << 12, 1 << 14, 1 << 19
+PR_SET_DUMPABLE, PR_SET_NO_NEW_PRIVS = 4, 38
+_INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
+
+
+class Sandbox(Struct, frozen=True, kw_only=True):
+    """All paths are absolute."""
+
+    user: User
+    home: str
+    hidden: tuple[str, ...] = ()
+    """Files and directories that look empty."""
+    replaced: dict[str, str] = {}
+    """By path: the host's directory that appears there."""
+    shown: tuple[str, ...] = ()
+    """Directories that can be reached even below one that is hidden, replaced or closed to the user. Their own modes
+    still apply."""
+
+
+def enter(sandbox: Sandbox) -> None:
+    """Confine this process, which must have one thread, and all that it starts. There is no way back.
+
+    Raises:
+        OSError: the process may still be privileged, and must end.
+    """
+    user = sandbox.user
+    _call("unshare", CLONE_NEWNS)
+    _mount("none", "/", MS_REC | MS_SLAVE)  # what the host mounts later still appears
+    os.setgroups(user.groups)
+    os.setresgid(user.gid, user.gid, user.gid)
+    os.setresuid(user.uid, 0, 0)  # ``access`` now answers for the user, while root mounts
+    os.umask(0o022)
+    _arrange(sandbox)
+    _hide_processes()
+    os.setresuid(user.uid, user.uid, user.uid)
+    _call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    # Ranks share memory through /proc, which a change of user closes to them.
+    _call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
+    os.umask(PRIVATE_UMASK)
+    os.chdir(sandbox.home)
+    os.environ.update(HOME=sandbox.home, PWD=sandbox.home, USER=user.name, LOGNAME=user.name)
+
+
+def problem_with(sandbox: Sandbox, environ: dict[str, str]) -> str:
+    """Why this Python cannot be run in a sandbox; empty if it can."""
+    try:
+        trial = subprocess.run(
+            [sys.executable, "-m", __name__],
+            input=msgspec.json.encode(sandbox),
+            env=environ,
+            capture_output=True,
+            timeout=TRIAL_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    said = trial.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return (said or f"exit code {trial.returncode}") if trial.returncode else ""
+
+
+def _arrange(sandbox: Sandbox) -> None:
+    wanted = {path: path for path in sandbox.shown if os.path.isdir(path)} | sandbox.replaced
+    real = {os.path.realpath(target): source for target, source in wanted.items()}
+    # Parents first, and what a link leads to before the link.
+    ordered = dict(sorted(real.items()) + sorted(wanted.items()))
+    with contextlib.ExitStack() as stack:
+        sources = {}
+        for target, source in ordered.items():  # before anything covers them
+            descriptor = os.open(source, os.O_PATH | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            sources[Path(target)] = f"/proc/self/fd/{descriptor}"
+        for path in sandbox.hidden:
+            _cover(Path(path))
+        for place, source in sources.items():
+            _show(source, place)
+
+
+def _cover(path: Path) -> None:
+    if path.is_dir():
+        _mount("tmpfs", path, _INERT, "tmpfs", "mode=755,size=1m")
+    elif path.exists():
+        _mount(os.devnull, path, MS_BIND)
+
+
+def _show(source: str, target: Path) -> None:
+    if os.access(target, os.F_OK) and target.samefile(source):
+        return
+    for part in (*reversed(target.parents), target):
+        with contextlib.suppress(FileExistsError):
+            part.mkdir()
+        if part.lstat().st_uid == os.getuid():  # in its /tmp, say: it could lead root anywhere
+            raise PermissionError(errno.EPERM, "Must not belong to the sandbox's user", str(part))
+        if part != target and not os.access(part, os.X_OK):
+            _cover(part)  # the user could see nothing in it anyway
+    _mount(source, target, MS_BIND | MS_REC)
+
+
+def _hide_processes() -> None:
+    try:
+        _mount("proc", "/proc", _INERT, "proc", "hidepid=invisible")
+    except OSError as error:
+        # Linux before 5.8 does not know the word, and would apply its number to the whole host.
+        if error.errno != errno.EINVAL:
+            raise
+
+
+def _mount(source: str, target: str | Path, flags: int, kind: str = "", options: str = "") -> None:
+    try:
+        _call("mount", *map(os.fsencode, (source, target, kind)), flags, options.encode())
+    except OSError as error:
+        error.filename = str(target)
+        raise
+
+
+def _call(name: str, *arguments: int | bytes) -> None:
+    words = (ctypes.c_ulong(one) if isinstance(one, int) else one for one in arguments)
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*words):
+        number = ctypes.get_errno()
+        raise OSError(number, f"{name}: {os.strerror(number)}")
+
+
+if __name__ == "__main__":
+    enter(msgspec.json.decode(sys.stdin.buffer.read(), type=Sandbox))
+    Path(__file__).read_bytes()
+    os.execv(sys.executable, [sys.executable, "-c", "import msgspec"])
