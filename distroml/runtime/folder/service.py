@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from pathlib import Path
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from distroml.commands import CommitFolder, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
@@ -25,6 +27,7 @@ from distroml.runtime.control.messages import (
     NeedFolder,
 )
 from distroml.runtime.folder.layout import RunDirectory, remove
+from distroml.trees import Tree
 
 CATCH_UP_S = 30.0
 """How long a request waits for this node's copy of the log."""
@@ -39,7 +42,7 @@ _log = logging.getLogger(__name__)
 class TreeCopies(Protocol):
     """Moves trees and their blobs between this node and the others."""
 
-    async def bring(self, name: str, job: Job, /) -> object: ...
+    async def bring(self, name: str, job: Job, /) -> Tree: ...
 
     async def spread(self, name: str, job: Job, /) -> object: ...
 
@@ -121,9 +124,20 @@ class FolderService:
                 for name in new:
                     await self._blobs.spread(name, job)
                 # A refusal says that the run has gone on, which the worker is about to hear.
-                outcome = await self._propose(commit)
+                outcome = await self._propose(await self._measured(commit, job, folder))
                 return (await self._job(job_id, outcome.index)).folder or folder
         return folder
+
+    async def _measured(self, commit: CommitFolder, job: Job, folder: KeptFolder) -> CommitFolder:
+        """With the sizes that count for the project's quota, which a worker could understate."""
+        base: dict[str, int] = {}
+        if name := commit.base if commit.since > folder.since else folder.base:
+            with contextlib.suppress(DistroMLError):  # lost old files must not hold up new ones
+                base = (await self._blobs.bring(name, job)).blobs
+        own = (await self._blobs.bring(commit.part.tree, job)).blobs
+        size_bytes = sum(own[blob] for blob in own.keys() - base.keys())
+        part = replace(commit.part, size_bytes=size_bytes, base_bytes=sum(base.values()))
+        return replace(commit, part=part)
 
     async def _supply(self, name: str, job: Job) -> None:
         await self._bring(name, job)

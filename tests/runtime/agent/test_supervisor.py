@@ -107,7 +107,9 @@ class FakeCopies(ForWorkers):
     ) -> None:
         self.waiting.append(then)
 
-    def supply(self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]) -> None:
+    def supply(
+        self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None], job_id: str = ""
+    ) -> None:
         self.needs.append(need)
         self.answers.append(answer)
 

@@ -26,7 +26,7 @@ from distroml.runtime.folder.ledger import Ledger, load
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.folder.union import union
 from distroml.runtime.folder.working import Folder
-from distroml.trees import Entry, tree_of
+from distroml.trees import Entry, Tree, tree_of
 from tests.builders import Log, fail, form, members, node, submit
 
 LIMIT_S = 60.0
@@ -77,12 +77,13 @@ class Copies:
         self.own, self._durable = own, durable
         self.cut_off = False
 
-    async def bring(self, name: str, job: Job) -> None:
+    async def bring(self, name: str, job: Job) -> Tree:
         for blob in (name, *self._durable.read_tree(name).blobs):
             if not self._durable.has(blob):
                 raise FilesLost("no copy is left")
             if not self.own.has(blob):
                 self.own.put_file(self._durable.path(blob))
+        return self.own.read_tree(name)
 
     async def spread(self, name: str, job: Job) -> None:
         if self.cut_off:
