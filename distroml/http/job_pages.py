@@ -11,10 +11,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from distroml.accounts import Role
 from distroml.errors import InvalidRequest
 from distroml.http.limits import Read
-from distroml.http.table import Call, project_of
+from distroml.http.table import Call, newest_of
+from distroml.http.views import JobView, facts_of, job_view
 from distroml.labels import MAX_TAGS, Group, split_tag
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.selection import Selection
@@ -66,7 +66,7 @@ def selected(call: Call, query: JobsQuery) -> list[Job]:
     selection = Selection(
         statuses=statuses(query.status),
         name=query.name,
-        projects=(project_of(call, Role.READ, query.project),) if query.project else None,
+        projects=(query.project,) if query.project else None,
         group=query.group,
         tags=tuple(map(split_tag, query.tag)),
     )
@@ -93,6 +93,17 @@ async def in_turns(jobs: Iterable[Job]) -> AsyncIterator[Job]:
         if time.monotonic() > until_s:
             await asyncio.sleep(0)
             until_s = time.monotonic() + TURN_S
+
+
+async def with_views(call: Call, jobs: Iterable[Job]) -> AsyncIterator[tuple[Job, JobView]]:
+    """Each job with its document, in turns."""
+    services = call.services
+    facts, level = facts_of(services.observed()), services.state().level
+    async for job in in_turns(jobs):
+        yield (
+            job,
+            job_view(job, facts, await newest_of(call, job), call.now, services.waiting, level),
+        )
 
 
 def statuses(given: Sequence[str], known: Sequence[str] = STATUSES) -> tuple[str, ...]:

@@ -150,6 +150,14 @@ HEARTBEAT = Message("heartbeat", b"")
 """Keeps an idle SSE connection known to be alive; WebSockets have their own pings."""
 
 
+class Wanted(Struct, frozen=True):
+    """The messages that a reader asks for."""
+
+    types: frozenset[MessageType]
+    rank: int | None = None
+    """Whose log lines; None: those of all."""
+
+
 class _Settling:
     """Whether the records of a job that is over have stopped coming."""
 
@@ -175,13 +183,11 @@ class Reader:
         Unavailable: the cursor is ahead of this node, which has yet to catch up.
     """
 
-    def __init__(
-        self, services: Services, job: Job, cursor: Cursor | None, types: frozenset[MessageType]
-    ) -> None:
+    def __init__(self, services: Services, job: Job, cursor: Cursor | None, wanted: Wanted) -> None:
         self._services = services
         self._history = services.history
         self._job = job
-        self._types = types
+        self._types, self._rank = wanted.types, wanted.rank
         index = services.state().index
         self._greet = cursor is None
         self._from_now = False
@@ -192,16 +198,14 @@ class Reader:
         self._resource_due = 0.0
 
     @classmethod
-    async def open(
-        cls, services: Services, job: Job, cursor: str | None, types: frozenset[MessageType]
-    ) -> Reader:
+    async def open(cls, services: Services, job: Job, cursor: str | None, wanted: Wanted) -> Reader:
         """A reader from ``cursor``; None: the present state and all records kept; ``now``: the state and new ones.
 
         A reader from ``now`` always gets the state, whatever its types: without that cursor it
         would miss messages when it resumes at another node.
         """
         if cursor is None or cursor == NOW:
-            reader = cls(services, job, None, types)
+            reader = cls(services, job, None, wanted)
             if cursor == NOW:
                 reader._from_now = True
                 reader._at = services.history.end_position(job.job_id)
@@ -214,7 +218,7 @@ class Reader:
             raise InvalidRequest(
                 "The cursor does not fit this job's history.", field="cursor"
             ) from None
-        return cls(services, job, place, types)
+        return cls(services, job, place, wanted)
 
     async def follow(self) -> AsyncGenerator[Message]:
         """All messages until the job's end; the last one is ``end``."""
@@ -231,6 +235,9 @@ class Reader:
                 wake.clear()
                 for message in self._changes():
                     yield message
+                if self._job.terminal and job_id in self._services.state().jobs:
+                    # A node that was away must not end the stream before it has the last lines.
+                    await self._history.caught_up(job_id)
                 batch = await self._history.read_after(job_id, self._at, BATCH_RECORDS)
                 for number, (record, position) in enumerate(batch.records, 1):
                     if number % MESSAGES_PER_TURN == 0:
@@ -322,7 +329,7 @@ class Reader:
 
     def _record(self, record: MetricPoint | LogLine) -> Message | None:
         if isinstance(record, LogLine):
-            if MessageType.LOG not in self._types:
+            if MessageType.LOG not in self._types or self._rank not in (None, record.rank):
                 return None
             log = LogMessage(
                 rank=record.rank,

@@ -1,7 +1,8 @@
 """WebSocket and Server-Sent Events over the one source of ``messages``.
 
 A reader that does not take what was sent within ``stream_send_timeout_s`` is dropped (WebSocket close code 1013)
-and may resume with its cursor; nobody waits for it. At the node's shutdown streams close with 1001.
+and may resume with its cursor; nobody waits for it. At the node's shutdown streams close with 1001, and when
+their token is revoked or expires with 1008.
 """
 
 from __future__ import annotations
@@ -10,13 +11,15 @@ import asyncio
 import logging
 from collections.abc import Awaitable
 from contextlib import aclosing, suppress
+from typing import Annotated
 
 from aiohttp import WSCloseCode, WSMsgType, web
+from msgspec import Meta
 
-from distroml.errors import InvalidRequest, NotFound
+from distroml.errors import InvalidRequest
 from distroml.http.limits import Read
-from distroml.http.messages import HEARTBEAT, Message, MessageType, Reader
-from distroml.http.table import Call
+from distroml.http.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
+from distroml.http.table import Call, job_of
 
 MAX_CLIENT_MESSAGE_BYTES = 4096
 MAX_CLIENT_MESSAGES = 1000
@@ -39,21 +42,40 @@ class StreamQuery(Read, frozen=True, kw_only=True):
     """Comma list of message types; all by default. ``end`` is always sent, and with ``cursor=now`` the first state."""
 
 
+class LogStreamQuery(Read, frozen=True, kw_only=True):
+    """Parameters of a stream of log lines."""
+
+    cursor: Annotated[str, Meta(description="as Last-Event-ID; now: only new lines")] | None = None
+    rank: Annotated[int, Meta(ge=0, le=65_535, description="only this rank's lines")] | None = None
+
+
 class SlowReader(Exception):
     """The client did not take what was sent in time."""
 
 
 async def stream(call: Call, query: StreamQuery) -> web.StreamResponse:
     """A WebSocket where the client asks for an upgrade, Server-Sent Events otherwise."""
-    if call.request.headers.get("Upgrade", "").lower() == "websocket":
-        return await _websocket(call, query)
-    return await events(call, query)
+    return await _either(call, query.cursor, Wanted(_types(query.types)))
 
 
 async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
     """Server-Sent Events; ``Last-Event-ID`` resumes like ``cursor``."""
+    return await _events(call, query.cursor, Wanted(_types(query.types)))
+
+
+async def log_stream(call: Call, query: LogStreamQuery) -> web.StreamResponse:
+    """Every line that is kept and then the new ones, each as an event ``log``; ``end`` follows the last."""
+    return await _either(call, query.cursor, Wanted(frozenset({MessageType.LOG}), query.rank))
+
+
+async def _either(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
+    upgrades = call.request.headers.get("Upgrade", "").lower() == "websocket"
+    return await (_websocket if upgrades else _events)(call, cursor, wanted)
+
+
+async def _events(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
     last = call.request.headers.get("Last-Event-ID")
-    reader = await _open(call, last or query.cursor, query.types)
+    reader = await Reader.open(call.services, job_of(call), last or cursor, wanted)
     with call.streams.enter():
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
@@ -61,7 +83,7 @@ async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
         await response.prepare(call.request)
         sending = asyncio.create_task(_send_events(call, response, reader))
         code, reason = await _until_over(call, sending)
-        if code in (WSCloseCode.OK, WSCloseCode.GOING_AWAY):
+        if code in (WSCloseCode.OK, WSCloseCode.GOING_AWAY, WSCloseCode.POLICY_VIOLATION):
             with suppress(ConnectionError, TimeoutError):
                 async with asyncio.timeout(CLOSE_GRACE_S):
                     await response.write_eof(f": {reason}\n\n".encode())
@@ -70,8 +92,8 @@ async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
     return response
 
 
-async def _websocket(call: Call, query: StreamQuery) -> web.StreamResponse:
-    reader = await _open(call, query.cursor, query.types)
+async def _websocket(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
+    reader = await Reader.open(call.services, job_of(call), cursor, wanted)
     socket = web.WebSocketResponse(
         heartbeat=call.settings.stream_heartbeat_s,
         timeout=CLOSE_GRACE_S,
@@ -113,6 +135,8 @@ async def _until_over(
     tasks = {sending, closing, *((listening,) if listening else ())}
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if call.closing.refusal is not None:
+            return WSCloseCode.POLICY_VIOLATION, "the token is no longer valid"
         if closing.done():
             return WSCloseCode.GOING_AWAY, "the node is shutting down; resume at another one"
         if not sending.done():
@@ -138,14 +162,6 @@ async def _listen(socket: web.WebSocketResponse) -> None:
         message = await socket.receive()
         if message.type not in (WSMsgType.TEXT, WSMsgType.BINARY):
             return
-
-
-async def _open(call: Call, cursor: str | None, types: tuple[str, ...]) -> Reader:
-    job_id = call.job_id
-    job = call.services.state().jobs.get(job_id)
-    if job is None:
-        raise NotFound(f"There is no job '{job_id}'.", field="job_id")
-    return await Reader.open(call.services, job, cursor, _types(types))
 
 
 def _types(given: tuple[str, ...]) -> frozenset[MessageType]:

@@ -17,7 +17,17 @@ from msgspec import Meta, Struct
 
 from distroml import levels
 from distroml.http.services import ObservedNode
-from distroml.model import ASSIGNED, WAITING, Cause, Generation, Incident, Job, JobStatus, Member
+from distroml.model import (
+    ASSIGNED,
+    WAITING,
+    WITHOUT_SLOTS,
+    Cause,
+    Generation,
+    Incident,
+    Job,
+    JobStatus,
+    Member,
+)
 from distroml.reports import Standby, StepTiming, WorkerFact
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
@@ -31,6 +41,8 @@ OUTCOME_MEANING = (
     "then, too); null while it is active"
 )
 
+Metrics = dict[str, Annotated[float, Meta(extra_json_schema={"type": ["number", "null"]})]]
+"""By name. NaN and infinities are written as null."""
 NotFinite = Annotated[
     dict[str, str],
     Meta(
@@ -117,7 +129,7 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     ]
     step: int
     epoch: int
-    metrics: dict[str, float]
+    metrics: Metrics
     not_finite: NotFinite = {}
     checkpoint_step: int | None
     duration_s: float
@@ -157,11 +169,12 @@ class JobView(Struct, frozen=True, kw_only=True):
     started_at: Timestamp | None
     finished_at: Timestamp | None
     stop_requested: bool
+    pause_requested: bool
     workers: list[WorkerView]
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: Annotated[int, Meta(description="number of failures so far")]
-    metrics: Annotated[dict[str, float], Meta(description="newest value of each metric")]
+    metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     result: ResultView | None
     spec: JobSpec
@@ -269,6 +282,7 @@ def job_view(
         started_at=_maybe(job.started_at),
         finished_at=_maybe(job.finished_at),
         stop_requested=job.stop_requested,
+        pause_requested=job.pause_requested and not job.terminal,
         workers=_workers(job, facts),
         current_generation=_generation_view(job.generation),
         checkpoints=CheckpointSummary(
@@ -351,6 +365,8 @@ def _fact_of(job: Job, member: Member, facts: Facts) -> WorkerFact | None:
 
 def _position(job: Job, mine: list[WorkerFact]) -> tuple[int, int]:
     """(steps completed, epoch) of an active job."""
+    if job.spec.script and job.release and job.status in WITHOUT_SLOTS:
+        return job.release.step, 0
     return max([_saved_position(job), *((fact.step, fact.epoch) for fact in mine)])
 
 
@@ -374,7 +390,7 @@ def _saved_position(job: Job) -> tuple[int, int]:
 
 def _workers(job: Job, facts: Facts) -> list[WorkerView]:
     generation = job.at_work
-    if generation is None or job.terminal:
+    if generation is None or job.terminal or job.status in WITHOUT_SLOTS:
         return []
     views = []
     for member in generation.members:

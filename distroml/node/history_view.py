@@ -32,6 +32,7 @@ class HistoryView:
         self._store = store
         self.caught_up = caught_up
         self._queries = HistoryQueries(store)
+        self.metric_extreme = self._queries.metric_extreme
         self._newest = NewestValues(store)
         self.newest_known = self._newest.known
         self.newest = self._newest.find

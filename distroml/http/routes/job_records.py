@@ -10,7 +10,8 @@ from msgspec import Meta, Struct
 from distroml.errors import InvalidRequest
 from distroml.http import views
 from distroml.http.limits import Read
-from distroml.http.streams import StreamQuery, events, stream
+from distroml.http.series_views import SeriesView, series_view
+from distroml.http.streams import LogStreamQuery, StreamQuery, events, log_stream, stream
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 
 MAX_METRIC_NAMES = 64
@@ -37,35 +38,13 @@ class LogsQuery(Read, frozen=True, kw_only=True):
     tail: Annotated[int, Meta(ge=0, le=10_000, description="newest lines")] = 100
 
 
-class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One metric over steps; ``steps`` and ``values`` have the same length."""
-
-    name: str
-    steps: list[int]
-    values: list[float | None]
-    not_finite: Annotated[
-        dict[str, str],
-        Meta(
-            description="by step, what null stands for, since JSON has no such number: NaN, Infinity or -Infinity"
-        ),
-    ] = {}
-    total: Annotated[int, Meta(description="points in the range before thinning")]
-    whole_from_step: Annotated[
-        int,
-        Meta(
-            description="the first step from which on all points are kept: a very long run keeps the lowest and the highest "
-            "values of its older steps only; left out where all of the range is kept"
-        ),
-    ] = 0
-
-
 class MetricsView(Struct, frozen=True, kw_only=True):
     job_id: str
     names: Annotated[list[str], Meta(description="all metrics this job has, at most 1024")]
     names_complete: Annotated[
         bool, Meta(description="false where the job has more; those found later are left out")
     ]
-    latest: dict[str, float]
+    latest: views.Metrics
     not_finite: views.NotFinite = {}
     series: list[SeriesView]
 
@@ -99,17 +78,7 @@ async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
         one = await history.metric_series(
             job.job_id, name, query.from_step, query.to_step, query.max_points
         )
-        at_step = {str(step): value for step, value in zip(one.steps, one.values, strict=True)}
-        series.append(
-            SeriesView(
-                name=name,
-                steps=list(one.steps),
-                values=list(one.values),
-                not_finite=views.not_finite(at_step),
-                total=one.total,
-                whole_from_step=one.whole_from_step,
-            )
-        )
+        series.append(series_view(name, one))
     latest = views.with_result(job, known.values)
     return json_response(
         MetricsView(
@@ -168,6 +137,19 @@ ROUTES = (
         handler=get_logs,
         query=LogsQuery,
         answers=(Answer(200, "Lines", LogsView),),
+    ),
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/logs/stream",
+        name="streamLogs",
+        summary="Follow what the workers write, by Server-Sent Events; Last-Event-ID resumes at any node",
+        tag="jobs",
+        access=Access.READ,
+        handler=log_stream,
+        query=LogStreamQuery,
+        answers=(_SWITCH, _SSE),
+        gated=False,
+        head=False,
     ),
     Route(
         method="GET",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -22,8 +21,11 @@ from distroml.runtime.history.records import (
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.history.subscriptions import Written
 
-MAX_JOBS = 1024
-"""Limit on jobs held in memory; the most recently recorded are kept."""
+MAX_VALUES = 300_000
+"""Limit on values held in memory, about 150 bytes each; the most recently recorded jobs are kept. A search by a metric
+looks at all jobs, and this has room for 20,000 with a dozen metrics."""
+RECENT_JOBS = 1024
+"""Jobs that a list reads from disk after a restart."""
 MAX_NAMES = 256
 """Limit on metric names per job (four full records' worth); the first ones reported are kept."""
 READ_RECORDS = 1024
@@ -41,7 +43,7 @@ class Newest(Struct, frozen=True):
     """By metric."""
 
 
-class _Value(NamedTuple):
+class _Value(Struct, frozen=True, gc=False):
     generation: int
     value: float
 
@@ -70,6 +72,11 @@ class _Told:
                 if held.generation <= generation if held else len(self._values) < MAX_NAMES:
                     self._values[name] = _Value(generation, value)
 
+    @property
+    def size(self) -> int:
+        """In values; a job without any takes room too."""
+        return 1 + len(self._values)
+
     def newest(self) -> Newest:
         _, step, epoch = self._place
         return Newest(step, epoch, {name: one.value for name, one in self._values.items()})
@@ -81,7 +88,8 @@ class NewestValues:
     def __init__(self, store: HistoryStore) -> None:
         self._store = store
         self._jobs: dict[str, _Told] = {}
-        self._unread = set(store.jobs()[:MAX_JOBS])
+        self._size = 0
+        self._unread = set(store.jobs()[:RECENT_JOBS])
         """Jobs that would be in memory if this node had not restarted."""
         store.listen(self._on_written)
 
@@ -98,13 +106,15 @@ class NewestValues:
         """
         if job_id not in self._jobs and (job_id in self._unread or not one_of_many):
             newest = self._read(job_id).newest()
+            self._store.close_idle_jobs()
             await asyncio.sleep(0)
             return newest
         return self.known(job_id)
 
     def forget(self, job_id: str) -> None:
-        """The job was removed."""
-        self._jobs.pop(job_id, None)
+        """Drop what is known of a job."""
+        if told := self._jobs.pop(job_id, None):
+            self._size -= told.size
         self._unread.discard(job_id)
 
     def _read(self, job_id: str) -> _Told:
@@ -119,9 +129,13 @@ class NewestValues:
             if room <= 0:
                 break
         self._jobs[job_id] = told
-        if len(self._jobs) > MAX_JOBS:
-            del self._jobs[min(self._jobs, key=lambda one: self._jobs[one].at)]
+        self._grew(told.size)
         return told
+
+    def _grew(self, values: int) -> None:
+        self._size += values
+        while self._size > MAX_VALUES:
+            self.forget(min(self._jobs, key=lambda one: self._jobs[one].at))
 
     def _on_written(self, written: Written, local: bool) -> None:
         key = written.key
@@ -131,7 +145,9 @@ class NewestValues:
         if told is None:
             self._read(key.job_id)
         else:  # an epoch's evaluation comes as a record of its own
+            before = told.size
             told.add(key.generation, written.records[-2:])
+            self._grew(told.size - before)
 
 
 def _counts(key: StreamKey) -> bool:

@@ -26,7 +26,7 @@ from distroml.runtime.history.records import (
     decode_log,
     decode_metric,
 )
-from distroml.runtime.history.series import Column, MetricPoint, merge, thinned
+from distroml.runtime.history.series import Column, MetricPoint, extreme, merge, thinned
 from distroml.runtime.history.store import HistoryStore
 
 MAX_POINTS = 10_000
@@ -147,6 +147,13 @@ class HistoryQueries:
             total=total,
             whole_from_step=max((piece.whole_from for piece in pieces), default=0),
         )
+
+    async def metric_extreme(
+        self, job_id: str, name: str, *, highest: bool
+    ) -> tuple[int, float] | None:
+        """Step and value of a metric's lowest or highest point. A thinned series may lack it, next to a NaN."""
+        columns = await self._columns(job_id, self._ranks(job_id), name)
+        return extreme(merge(columns, 0, LAST_STEP), highest=highest)
 
     async def latest_metrics(self, job_id: str) -> tuple[dict[str, MetricPoint], bool]:
         """The newest value of each metric by name, from the lowest rank that has it, and whether

@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from operator import sub
+from operator import itemgetter, sub
 
 from msgspec import Struct
 
@@ -211,3 +211,15 @@ def thinned(pieces: Sequence[Piece], max_points: int) -> list[MetricPoint]:
         piece = pieces[number]
         points.append(piece.column.point(piece.start + index - starts[number]))
     return points
+
+
+def extreme(pieces: Iterable[Piece], *, highest: bool) -> tuple[int, float] | None:
+    """Step and value of the first lowest, or highest, finite point of a merged series."""
+    choose = max if highest else min
+    found = []
+    for piece in pieces:
+        values = piece.column.values[piece.start : piece.end]
+        value = choose(filter(math.isfinite, values), default=None)
+        if value is not None:
+            found.append((piece.column.steps[piece.start + values.index(value)], value))
+    return choose(found, key=itemgetter(1), default=None)

@@ -352,6 +352,10 @@ class HistoryStore:
                 log.warning("history: job %s makes room (%d bytes over)", job_id, excess)
                 self._held.mark_evicted(job_id)
                 self._let_go(job_id)
+        self.close_idle_jobs()
+
+    def close_idle_jobs(self) -> None:
+        """Keep the streams of at most ``limits.open_jobs`` in memory; for whoever reads many jobs in a row."""
         idle = [job_id for job_id, job in self._jobs.items() if not job.busy]
         for job_id in idle[: max(0, len(self._jobs) - self.limits.open_jobs)]:
             del self._jobs[job_id]

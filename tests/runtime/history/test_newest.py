@@ -55,7 +55,8 @@ def test_they_are_bounded_in_names(tmp_path: Path) -> None:
 async def test_of_many_jobs_those_recorded_last_are_at_hand_and_the_others_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(newest, "MAX_JOBS", 2)
+    monkeypatch.setattr(newest, "RECENT_JOBS", 2)
+    monkeypatch.setattr(newest, "MAX_VALUES", 4)
     now = 0.0
     store = HistoryStore(tmp_path, clock=lambda: now)
     told = NewestValues(store)

@@ -1,0 +1,1 @@
+"""Runs as experiments: their parameters, searching among them, and comparing them. Pure; ``routes.experiments`` reads for it."""

@@ -1,0 +1,121 @@
+"""Orders such as ``-metrics.accuracy, params.lr``, and pages of runs in them.
+
+In either direction numbers come first, then text, then NaN, then runs without the field; among equals the newest is first.
+A cursor is the sort key of a page's last run, so runs that come or go meanwhile shift no page.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Sequence
+from operator import itemgetter
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import UNDECODABLE, InvalidRequest
+from distroml.http.experiments.fields import Field, Run
+from distroml.http.experiments.params import Value, typed
+from distroml.http.experiments.scanner import Scanner
+from distroml.http.job_pages import decode_cursor, encode_cursor
+from distroml.model import Job
+
+MAX_FIELDS = 8
+MAX_TEXT_BYTES = 256
+"""How much of a text decides its place. This bounds a cursor."""
+
+_NUMBER, _TEXT, _NAN, _MISSING = range(4)
+_INVERTED = bytes(reversed(range(256)))
+
+_Part = tuple[int, float, bytes]
+_Key = tuple[_Part, ...]
+
+
+class Order(Struct, frozen=True):
+    """One field to sort by."""
+
+    field: Field
+    descending: bool
+
+
+def parse_sort(text: str) -> list[Order]:
+    """The fields to sort by. Raises InvalidRequest, which points at the place."""
+    scanner = Scanner(text, "sort")
+    orders = [] if scanner.ended else [_order(scanner)]
+    while not scanner.ended:
+        scanner.expect(",", "'asc', 'desc', a comma or the end")
+        if len(orders) == MAX_FIELDS:
+            raise scanner.error(f"sort by at most {MAX_FIELDS} fields")
+        orders.append(_order(scanner))
+    return orders
+
+
+def _order(scanner: Scanner) -> Order:
+    if scanner.take("-"):
+        return Order(scanner.field(), descending=True)
+    field = scanner.field()
+    return Order(field, descending=(scanner.take(r"(asc|desc)\b") or "").lower() == "desc")
+
+
+class Page:
+    """The first ``limit`` runs after a cursor, of all that are added. It never holds or sorts many more than these.
+
+    Raises:
+        InvalidRequest: the cursor is not one of this order.
+    """
+
+    def __init__(self, orders: Sequence[Order], limit: int, cursor: str | None) -> None:
+        self._orders, self._limit = orders, limit
+        self._fingerprint = zlib.crc32(msgspec.msgpack.encode(orders))
+        self._after = () if cursor is None else self._key_in(cursor)
+        self._first: list[tuple[_Key, Job]] = []
+        self._has_more = False
+        self.total = 0
+        """Runs on all pages."""
+
+    def add(self, run: Run) -> None:
+        """Count a run, and keep it while it may be on this page."""
+        self.total += 1
+        parts = [_part(run.get(order.field), order.descending) for order in self._orders]
+        key = (*parts, (_NUMBER, -run.job.submit_index, b""))
+        if key > self._after:
+            self._first.append((key, run.job))
+            if len(self._first) > 2 * self._limit:
+                self._trim()
+
+    def finish(self) -> tuple[list[Job], str | None]:
+        """Its jobs in order, and the cursor of the next page if there is one."""
+        self._trim()
+        jobs = [job for _, job in self._first]
+        if not self._has_more:
+            return jobs, None
+        return jobs, encode_cursor(msgspec.msgpack.encode((self._fingerprint, self._first[-1][0])))
+
+    def _trim(self) -> None:
+        self._first.sort(key=itemgetter(0))
+        self._has_more |= len(self._first) > self._limit
+        del self._first[self._limit :]
+
+    def _key_in(self, cursor: str) -> _Key:
+        try:
+            fingerprint, key = msgspec.msgpack.decode(decode_cursor(cursor), type=tuple[int, _Key])
+            if fingerprint == self._fingerprint:
+                return key
+        except UNDECODABLE:
+            pass
+        raise InvalidRequest(
+            "The cursor is not a next_cursor that this API gave out for this sort.", field="cursor"
+        )
+
+
+def _part(held: Value | None, descending: bool) -> _Part:
+    value = typed(held) if isinstance(held, str) else held  # tags are text, and 9 comes before 10
+    if value is None:
+        return _MISSING, 0.0, b""
+    if isinstance(value, str):
+        text = value.encode()[:MAX_TEXT_BYTES] + b"\0"
+        return _TEXT, 0.0, text.translate(_INVERTED) if descending else text
+    if math.isnan(value):
+        return _NAN, 0.0, b""
+    return _NUMBER, -float(value) if descending else float(value), b""

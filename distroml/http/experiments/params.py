@@ -1,0 +1,101 @@
+"""The parameters of a run by flat names, from its specification or from the arguments of its script."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Any
+
+from msgspec.structs import asdict
+
+from distroml.launchers import python_command
+from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec
+
+Value = bool | int | float | str
+
+MAX_WORDS = 512
+"""Words of a command that are read."""
+
+_INTEGER = re.compile(r"[-+]?[0-9]+")
+_DECIMAL = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
+_MAX_DIGITS = 19
+_OPTION = re.compile(r"--?([A-Za-z_][\w./-]*)(?:=(.*))?", re.DOTALL)
+_ASSIGNMENT = re.compile(r"\+{0,2}([A-Za-z_][\w./-]*)=(.*)", re.DOTALL)
+"""As Hydra and others take them: ``optimizer.lr=0.1``."""
+_QUOTING = re.compile(r"""['"\\]""")
+_SWITCHES = {"true": True, "false": False}
+
+
+def params_of(spec: JobSpec) -> dict[str, Value]:
+    """What may tell this run from others. Defaults count, so that runs which left them out compare with those which did not."""
+    params = _of_script(spec.script) if spec.script else _of_adapter(spec)
+    params |= {name.replace("-", "_"): value for name, value in spec.params.items()}
+    params |= {f"env.{name}": typed(str(value)) for name, value in spec.env.items()}
+    # Many scripts have a --workers of their own, for loading data.
+    params["resources.workers" if "workers" in params else "workers"] = spec.resources.workers
+    return params
+
+
+def typed(text: str) -> Value:
+    """The number or truth value that a word spells, else the word."""
+    if _INTEGER.fullmatch(text):
+        return int(text) if len(text) <= _MAX_DIGITS else text
+    if _DECIMAL.fullmatch(text) and math.isfinite(number := float(text)):
+        return number
+    return _SWITCHES.get(text.lower(), text)
+
+
+def _of_adapter(spec: JobSpec) -> dict[str, Value]:
+    params: dict[str, Any] = {"entrypoint": spec.entrypoint}
+    for part, name, given, known in (
+        ("model", spec.model, spec.model_options, MODEL_OPTIONS),
+        ("dataset", spec.dataset, spec.dataset_options, DATASET_OPTIONS),
+    ):
+        options = given
+        if spec.entrypoint is None:
+            params[part] = name
+            options = {option: one.default for option, one in known.get(name, {}).items()} | given
+        params |= {f"{part}_options.{option}": value for option, value in options.items()}
+    params |= asdict(spec.hyperparameters) | asdict(spec.distributed)
+    params |= {"steps": spec.steps, "seed": spec.seed, "precision": spec.precision}
+    for part in ("init_from", "early_stopping"):
+        if (fields := getattr(spec, part)) is not None:
+            params |= {f"{part}.{name}": value for name, value in asdict(fields).items()}
+    return {name: value for name, value in params.items() if value is not None}
+
+
+def _of_script(command: str) -> dict[str, Value]:
+    """Its options; ``script`` is the command without them."""
+    words = _words(command)[:MAX_WORDS]
+    python = python_command(words)
+    at = len(words) - len(python.words) + 1 if python else 1
+    params: dict[str, Value] = {}
+    rest = words[:at]
+    while at < len(words):
+        word, at = words[at], at + 1
+        found = _OPTION.fullmatch(word) or _ASSIGNMENT.fullmatch(word)
+        if found is None:
+            rest.append(word)
+            continue
+        name, text = found.groups()
+        if text is None:
+            values = _values(words[at:])
+            text, at = " ".join(values) if values else "true", at + len(values)
+        params[name.replace("-", "_")] = typed(text)
+    return {"script": " ".join(rest), **params}
+
+
+def _values(following: Sequence[str]) -> Sequence[str]:
+    """The words that belong to the option before them: a row of numbers, one other word, or none for a switch."""
+    if not following or following[0] == "--" or _OPTION.fullmatch(following[0]):
+        return ()
+    return list(takewhile(_DECIMAL.fullmatch, following)) or following[:1]
+
+
+def _words(command: str) -> list[str]:
+    if not _QUOTING.search(command):
+        return command.split()  # shlex takes a hundred times as long, for each of thousands of runs
+    return shlex.split(re.sub(r"(?<=\s)\\\r?\n", "", command))

@@ -1,0 +1,233 @@
+"""Experiments: searching runs, one run with its artifacts, and runs side by side."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from distroml.errors import FilesAway, FilesLost, InvalidRequest, NotFound, StoreError, Unavailable
+from distroml.http.experiments import comparison
+from distroml.http.experiments.comparison import Comparison, Direction
+from distroml.http.experiments.fields import Kind, Run, needs_history
+from distroml.http.experiments.filters import parse_filter
+from distroml.http.experiments.ordering import Page, parse_sort
+from distroml.http.experiments.views import RunDetail, RunList, RunView, run_detail, run_view
+from distroml.http.job_pages import JobsQuery, in_turns, selected, with_views
+from distroml.http.limits import Read
+from distroml.http.table import Access, Answer, Call, Route, json_response, newest_of
+from distroml.http.views import not_finite, with_result
+from distroml.http.writes import body_as
+from distroml.misspelt import meant
+from distroml.model import Job
+
+MAX_RUNS = 32
+MAX_METRICS = 32
+MAX_POINTS = 200_000
+"""Points of all curves of one comparison together."""
+UNKNOWN_RUN_WAIT_S = 2.0
+
+_MetricName = Annotated[str, Meta(min_length=1, max_length=128)]
+
+
+class SearchQuery(JobsQuery, frozen=True, kw_only=True):
+    """Parameters of a search."""
+
+    filter: Annotated[
+        str,
+        Meta(
+            max_length=2000,
+            description="such as: metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'",
+        ),
+    ] = ""
+    sort: Annotated[
+        str,
+        Meta(
+            max_length=1000,
+            description="such as: metrics.accuracy desc, params.lr; default: the newest first",
+        ),
+    ] = ""
+    limit: Annotated[int, Meta(ge=1, le=1000, description="runs per page")] = 100
+    cursor: (
+        Annotated[str, Meta(max_length=4096, description="next_cursor of the last page")] | None
+    ) = None
+
+
+class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """What to compare."""
+
+    run_ids: Annotated[
+        list[str],
+        Meta(min_length=1, max_length=MAX_RUNS, description="ids of runs or of their jobs"),
+    ]
+    metrics: Annotated[
+        list[_MetricName],
+        Meta(
+            max_length=MAX_METRICS, description=f"default: the first {MAX_METRICS} of metric_names"
+        ),
+    ] = []
+    best_is: Annotated[
+        dict[_MetricName, Direction],
+        Meta(
+            max_length=MAX_METRICS,
+            description="by metric; default: as a specification says or its name suggests",
+        ),
+    ] = {}
+    max_points: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=2000,
+            description=f"of each curve; fewer where all together would have over {MAX_POINTS}",
+        ),
+    ] = 200
+
+
+async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
+    """Runs that meet a filter, in any order."""
+    conditions, orders = parse_filter(query.filter), parse_sort(query.sort)
+    fields = [one.field for one in conditions] + [one.field for one in orders]
+    metrics = {field.name for field in fields if field.kind is Kind.METRIC}
+    page = Page(orders, query.limit, query.cursor)
+    async for job in in_turns(selected(call, query)):
+        recorded = (await newest_of(call, job)).values if needs_history(job, metrics) else {}
+        run = Run(job, with_result(job, recorded))
+        if all(condition.holds(run) for condition in conditions):
+            page.add(run)
+    jobs, cursor = page.finish()
+    runs = [run_view(job, view) async for job, view in with_views(call, jobs)]
+    return json_response(RunList(runs, page.total, cursor))
+
+
+async def get_run(call: Call, query: Read) -> web.StreamResponse:
+    """One run, by its id or that of its job, with its checkpoints and files."""
+    [job] = await _jobs_of(call, [call.request.match_info["run_id"]], "run_id")
+    [run] = await _whole_runs(call, [job])
+    try:
+        tree = await call.services.job_files.tree(job)
+    except (FilesAway, FilesLost, StoreError) as error:
+        return json_response(run_detail(job, run, (), error.detail))
+    return json_response(run_detail(job, run, tree.entries, None))
+
+
+async def compare(call: Call, query: Read) -> web.StreamResponse:
+    """Parameters that differ, final and best values of metrics, and their curves. It changes nothing."""
+    wish = await body_as(call, CompareRequest)
+    jobs = await _jobs_of(call, wish.run_ids, "run_ids")
+    runs = await _whole_runs(call, jobs)
+    names = _chosen_metrics(wish, runs)
+    specs = [job.spec for job in jobs]
+    directions = {
+        name: wish.best_is.get(name) or comparison.direction_of(name, specs) for name in names
+    }
+    max_points = min(wish.max_points, MAX_POINTS // max(1, len(runs) * len(names)))
+    # Run by run, since history keeps the index of only so many long jobs in memory.
+    found = [await _metrics_of(call, run, directions, max_points) for run in runs]
+    metrics = [
+        comparison.compared_metric(name, best_is, [of_run.get(name) for of_run in found])
+        for name, best_is in directions.items()
+    ]
+    return json_response(comparison.comparison(runs, metrics))
+
+
+def _chosen_metrics(wish: CompareRequest, runs: Sequence[RunView]) -> list[str]:
+    known = comparison.metric_names(runs)
+    if all(run.outcome for run in runs):  # an active one may yet report it
+        for field, names in (("metrics", wish.metrics), ("best_is", list(wish.best_is))):
+            if name := next((one for one in names if one not in known), None):
+                raise InvalidRequest(
+                    f"{field}: none of these runs has {name!r}{meant(name, known)}; they have: "
+                    f"{', '.join(known[:MAX_METRICS]) or 'none'}.",
+                    field=field,
+                )
+    return wish.metrics or known[:MAX_METRICS]
+
+
+async def _metrics_of(
+    call: Call, run: RunView, directions: dict[str, Direction], max_points: int
+) -> dict[str, comparison.RunMetric]:
+    history, found = call.services.history, {}
+    for name in directions.keys() & run.metrics.keys():
+        curve = await history.metric_series(run.job_id, name, 0, None, max(1, max_points))
+        if not max_points:
+            curve = replace(curve, steps=(), values=())
+        best = await history.metric_extreme(run.job_id, name, highest=directions[name] == "max")
+        found[name] = comparison.run_metric(run, name, curve, best)
+        await asyncio.sleep(0)
+    return found
+
+
+async def _whole_runs(call: Call, jobs: Sequence[Job]) -> list[RunView]:
+    """Runs with all of their metrics, also those that were last reported long before their end."""
+    history = call.services.history
+    await asyncio.gather(*(history.caught_up(job.job_id) for job in jobs))
+    runs = []
+    async for job, view in with_views(call, jobs):
+        metrics = with_result(job, (await history.latest_metrics(job.job_id)).values)
+        runs.append(run_view(job, replace(view, metrics=metrics, not_finite=not_finite(metrics))))
+    return runs
+
+
+async def _jobs_of(call: Call, ids: Sequence[str], field: str) -> list[Job]:
+    try:
+        return _find(call, ids, field)
+    except NotFound:  # it may have been submitted at another node a moment ago
+        with contextlib.suppress(Unavailable):
+            await call.services.read_barrier(UNKNOWN_RUN_WAIT_S)
+    return _find(call, ids, field)
+
+
+def _find(call: Call, ids: Sequence[str], field: str) -> list[Job]:
+    jobs, wanted = call.services.state().jobs, set(ids)
+    by_run = {job.run_id: job for job in jobs.values() if job.run_id in wanted}
+    for one in ids:
+        if one not in by_run and one not in jobs:
+            raise NotFound(
+                f"There is no run {one[:100]!r}; GET /api/experiments or 'distroml experiments' lists them.",
+                field=field,
+            )
+    return [by_run.get(one) or jobs[one] for one in ids]
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/experiments",
+        name="searchRuns",
+        summary="Runs, filtered and sorted by any metric, parameter or tag",
+        tag="experiments",
+        access=Access.READ,
+        handler=search,
+        query=SearchQuery,
+        answers=(Answer(200, "A page of runs", RunList),),
+    ),
+    Route(
+        method="POST",
+        path="/api/experiments/compare",
+        name="compareRuns",
+        summary="Compare runs",
+        tag="experiments",
+        access=Access.READ,
+        handler=compare,
+        query=Read,
+        body=CompareRequest,
+        answers=(Answer(200, "The runs side by side", Comparison),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="GET",
+        path="/api/experiments/{run_id}",
+        name="getRun",
+        summary="A run with its artifacts",
+        tag="experiments",
+        access=Access.READ,
+        handler=get_run,
+        query=Read,
+        answers=(Answer(200, "The run", RunDetail),),
+    ),
+)

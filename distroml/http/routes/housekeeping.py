@@ -1,0 +1,184 @@
+"""Keeping the list of jobs in order: changing tags, notes and group, and purging ended jobs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from distroml.accounts import ALL_PROJECTS, Role
+from distroml.commands import Outcome
+from distroml.commands.housekeeping import PURGE_BATCH, LabelJob, PurgeJobs
+from distroml.consensus.state import MAX_JOBS
+from distroml.errors import (
+    InvalidRequest,
+    NotBuilt,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    TooManyRequests,
+    Unavailable,
+)
+from distroml.http.job_pages import NamePattern, ProjectName, TagFilters, in_turns, statuses
+from distroml.http.limits import Query
+from distroml.http.routes.jobs import job_response
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
+from distroml.http.views import JobView
+from distroml.http.writes import body_as, proposed, replayed, write_fields
+from distroml.labels import MAX_TAGS, Group, LabelChange, Notes, plain_tags, split_tag
+from distroml.model import STOPPED, TERMINAL
+from distroml.selection import Selection
+
+MAX_BATCHES = MAX_JOBS // PURGE_BATCH + 1
+_OUTCOMES = (*sorted(status.value for status in TERMINAL), STOPPED)
+_SOME = Meta(max_length=2 * MAX_TAGS)
+
+
+class LabelRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """What to change, as a JSON Merge Patch: what is left out stays, and null removes."""
+
+    tags: (
+        Annotated[dict[str, str | int | float | bool | None], _SOME]
+        | Annotated[list[str | int | float], _SOME]
+    ) = {}
+    notes: Notes | msgspec.UnsetType | None = msgspec.UNSET
+    group: Group | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class PurgeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Which ended jobs to remove: those that meet all conditions that are given."""
+
+    status: Annotated[
+        str | Annotated[list[str], Meta(min_length=1)] | None,
+        Meta(description=f"some of {', '.join(_OUTCOMES)}"),
+    ] = None
+    older_than_s: Annotated[float, Meta(ge=0, description="ended at least so long ago")] | None = (
+        None
+    )
+    name: NamePattern | None = None
+    project: ProjectName | None = None
+    group: Annotated[str, Meta(min_length=1, max_length=63)] | None = None
+    tags: TagFilters = ()
+    all: Annotated[bool, Meta(description="needed where no condition is given")] = False
+    dry_run: Annotated[bool, Meta(description="only say what would be removed")] = False
+
+
+class PurgeView(Struct, frozen=True):
+    """What a purge has removed, or would remove."""
+
+    removed: Annotated[list[str], Meta(description="ids of jobs, the oldest first")]
+    count: int
+    dry_run: bool
+
+
+async def label(call: Call, query: Query) -> web.StreamResponse:
+    """Change tags, notes or group of a job, active or not. Tags that are not named stay."""
+    wish = await body_as(call, LabelRequest)
+    change = LabelChange(
+        tags=plain_tags(wish.tags),
+        notes=None if wish.notes is msgspec.UNSET else wish.notes or "",
+        group=None if wish.group is msgspec.UNSET else wish.group or "",
+    )
+    command = LabelJob(**write_fields(call, change), job_id=call.job_id, change=change)
+    outcome = await proposed(call, command)
+    return await job_response(call, job_of(call), outcome=outcome)
+
+
+async def purge(call: Call, query: Query) -> web.StreamResponse:
+    """Forget ended jobs, as DELETE does for one, in the projects where the caller may submit. Active jobs stay."""
+    wish = await body_as(call, PurgeRequest)
+    if replace(wish, dry_run=False) == PurgeRequest():
+        raise InvalidRequest(
+            'Say which ended jobs to remove, by status, older_than_s, name, project, group or tags; {"all": true} means all of them.'
+        )
+    command = PurgeJobs(
+        **write_fields(call, wish),
+        selection=_selection(call, wish),
+        # An age of 0 must not depend on whether the clocks of two nodes agree.
+        ended_before=call.now - wish.older_than_s if wish.older_than_s else None,
+    )
+    if wish.dry_run:
+        jobs = in_turns(call.services.state().jobs.values())
+        doomed = [job.job_id async for job in jobs if command.removes(job)]
+        return json_response(PurgeView(doomed, len(doomed), dry_run=True))
+    outcomes = await _in_batches(call, command)
+    removed = [job_id for outcome in outcomes for job_id in outcome.job_ids]
+    response = json_response(PurgeView(removed, len(removed), dry_run=False))
+    response.headers.update(replayed(outcomes[-1]))
+    return response
+
+
+async def _in_batches(call: Call, command: PurgeJobs) -> list[Outcome]:
+    """Propose a purge until a batch is not full.
+
+    Each batch has a key of its own. So a retry, at any node, is told what the earlier batches removed and does the rest.
+    """
+    outcomes: list[Outcome] = []
+    for number in range(MAX_BATCHES):
+        batch = (
+            replace(command, key=f"{command.key} {number}") if command.key and number else command
+        )
+        try:
+            outcomes.append(await proposed(call, batch))
+        except (Unavailable, OutcomeUnknown, TooManyRequests) as error:
+            if not outcomes:
+                raise
+            raise OutcomeUnknown(
+                f"The purge was interrupted after {number * PURGE_BATCH} jobs; repeat the request to finish it. {error.detail}"
+            ) from None
+        if len(outcomes[-1].job_ids) < PURGE_BATCH:
+            break
+    return outcomes
+
+
+def _selection(call: Call, wish: PurgeRequest) -> Selection:
+    given = [wish.status] if isinstance(wish.status, str) else wish.status or ()
+    return Selection(
+        statuses=statuses(given, _OUTCOMES),
+        name=wish.name,
+        projects=_projects(call, wish.project),
+        group=wish.group,
+        tags=tuple(map(split_tag, wish.tags)),
+    )
+
+
+def _projects(call: Call, named: str | None) -> tuple[str, ...] | None:
+    """The projects to purge; None: all."""
+    if named is not None:
+        return (project_of(call, Role.SUBMIT, named),)
+    if call.caller.may(Role.SUBMIT, ALL_PROJECTS):
+        return None
+    return tuple(name for name in call.caller.roles if call.caller.may(Role.SUBMIT, name))
+
+
+ROUTES = (
+    Route(
+        method="POST",
+        path="/api/jobs/purge",
+        name="purgeJobs",
+        summary="Remove ended jobs by status, age, name, project, group or tag",
+        tag="jobs",
+        access=Access.SUBMIT,
+        handler=purge,
+        body=PurgeRequest,
+        write=True,
+        answers=(Answer(200, "What was removed", PurgeView),),
+        errors=(NotBuilt, NotFound, PermissionDenied),
+    ),
+    Route(
+        method="PATCH",
+        path="/api/jobs/{job_id}",
+        name="labelJob",
+        summary="Change tags, notes or group of a job",
+        tag="jobs",
+        access=Access.SUBMIT,
+        handler=label,
+        body=LabelRequest,
+        write=True,
+        answers=(Answer(200, "The job", JobView),),
+        errors=(NotBuilt,),
+    ),
+)

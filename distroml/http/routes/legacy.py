@@ -1,0 +1,83 @@
+"""The routes under ``/jobs`` that clients of an older coordinator call. They are those of ``/api/jobs``."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import replace
+
+from distroml.errors import InvalidRequest, InvalidSpec
+from distroml.http import limits
+from distroml.http.limits import Query
+from distroml.http.routes import housekeeping, job_records, jobs, summaries
+from distroml.http.table import Call, Route
+from distroml.spec import MAX_WORKERS, JobSpec, parse_spec
+from distroml.spec_errors import plain_document
+
+WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORKERS, description="the same as resources.workers")]
+
+
+class LegacyJobSpec(JobSpec, frozen=True, gc=False, kw_only=True):
+    """A job specification that may give its number of workers as world_size."""
+
+    world_size: WorldSize = 1
+
+
+async def submit(call: Call, query: Query) -> web.StreamResponse:
+    """Queue a job. With nothing but world_size it trains the default model."""
+    body = await limits.read_body(call.request, call.settings)
+    if not body.strip():
+        raise InvalidRequest('The body is empty; send {"world_size": 4}, or a job specification.')
+    document = plain_document(body)
+    if isinstance(document, dict) and "world_size" in document:
+        body = msgspec.json.encode(_with_workers(document))
+    return await jobs.submit_spec(call, parse_spec(body))
+
+
+def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
+    spec = dict(document)
+    given = spec.pop("world_size")
+    try:
+        workers = msgspec.convert(given, WorldSize, strict=False)
+    except msgspec.ValidationError:
+        raise InvalidSpec(
+            f"world_size must be a whole number from 1 to {MAX_WORKERS}, not {given!r:.100}.",
+            field="world_size",
+        ) from None
+    # These clients know nothing of slots, and a built-in model ends with the same bits on fewer workers.
+    is_built_in = not (spec.get("script") or spec.get("entrypoint"))
+    resources = spec.get("resources", {"min_workers": 1} if is_built_in else {})
+    if not isinstance(resources, dict):
+        return spec  # refused like any other field of the wrong type
+    if resources.get("workers", workers) != workers:
+        raise InvalidSpec(
+            f"world_size ({workers}) and resources.workers ({resources['workers']!r:.100}) differ; give one of them.",
+            field="world_size",
+        )
+    return spec | {"resources": resources | {"workers": workers}}
+
+
+def _copy(name: str, **changes: Any) -> Route:
+    modules = (jobs, job_records, summaries, housekeeping)
+    route: Route = next(one for module in modules for one in module.ROUTES if one.name == name)
+    path = route.path.removeprefix("/api")
+    return replace(
+        route, path=path, name=f"legacy{name[0].upper()}{name[1:]}", tag="legacy", **changes
+    )
+
+
+ROUTES = (
+    _copy("submitJob", handler=submit, body=LegacyJobSpec),
+    _copy("listJobs"),
+    _copy("listSummaries"),
+    _copy("purgeJobs"),
+    _copy("getJob"),
+    _copy("getSummary"),
+    _copy("getLogs"),
+    _copy("streamLogs"),
+    _copy("stopJob"),
+    _copy("deleteJob"),
+)

@@ -1,0 +1,49 @@
+"""Summaries of jobs: steps, rate, time left and loss."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from distroml.http.job_pages import ListQuery, page_of, with_views
+from distroml.http.limits import Read
+from distroml.http.summaries import JobSummary, JobSummaryList, summary_of
+from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+
+
+async def get_summary(call: Call, query: Read) -> web.StreamResponse:
+    """How far one job is."""
+    [(job, view)] = [pair async for pair in with_views(call, [job_of(call)])]
+    return json_response(summary_of(job, view, call.now))
+
+
+async def list_summaries(call: Call, query: ListQuery) -> web.StreamResponse:
+    """How far each job is, newest first."""
+    jobs, cursor = page_of(call, query)
+    shown = [summary_of(job, view, call.now) async for job, view in with_views(call, jobs)]
+    return json_response(JobSummaryList(shown, cursor))
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/jobs/summaries",
+        name="listSummaries",
+        summary="Steps, rate, time left and loss of each job",
+        tag="jobs",
+        access=Access.READ,
+        handler=list_summaries,
+        query=ListQuery,
+        answers=(Answer(200, "A page of summaries", JobSummaryList),),
+    ),
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/summary",
+        name="getSummary",
+        summary="Steps, rate, time left and loss of a job",
+        tag="jobs",
+        access=Access.READ,
+        handler=get_summary,
+        query=Read,
+        answers=(Answer(200, "The summary", JobSummary),),
+    ),
+)
