@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
+from distroml.cli.choosing import EVERY_JOB, Choice, check_limit
 from distroml.cli.context import (
     Ctx,
     JobReference,
@@ -15,52 +16,72 @@ from distroml.cli.lookup import Use, find_job
 from distroml.cli.progress import standby
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
-from distroml.client.answers import NOT_FINITE, figures, shown_status, steps
+from distroml.client.answers import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.client.sizes import size
-from distroml.errors import InvalidRequest
-from distroml.model import STOPPED, JobStatus
+from distroml.model import STOPPED
+from distroml.projects import DEFAULT_PROJECT
 
 MAX_LISTED = 10_000
 
 
-def jobs(*, status: str | None = None, limit: int = 50, ctx: Ctx) -> int:
+def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
     """List jobs, the newest first.
 
     Args:
-        status: only jobs in this state, such as RUNNING.
         limit: at most so many, 1 to 10000.
     """
-    if not 1 <= limit <= MAX_LISTED:
-        raise InvalidRequest(f"--limit must be 1 to {MAX_LISTED}, not {limit}.", field="--limit")
-    if status is not None and status.upper() not in (*JobStatus, STOPPED):
-        known = ", ".join((*JobStatus, STOPPED))
-        raise InvalidRequest(f"--status must be one of: {known}; not {status!r}.", field="--status")
-    wanted = None if status is None else status.upper()
-    page = ctx.run(lambda client: client.jobs(status=wanted, limit=limit))
+    check_limit(limit, MAX_LISTED)
+    chosen = choice.keywords()
+    page = ctx.run(lambda client: client.jobs(**chosen, limit=limit))
     if ctx.json:
         print_json(page)
         return 0
-    print_table(
-        ("ID", "NAME", "STATUS", "STEP", "GENERATION", "RESTARTS", "CREATED", "REASON"),
-        (
-            (
-                job["job_id"],
-                job["name"],
-                shown_status(job),
-                steps(job),
-                job["generation"],
-                job["restarts"],
-                local_time(job.get("created_at")),
-                job.get("reason"),
-            )
-            for job in page["jobs"]
-        ),
-        empty="No jobs.",
-        right=("STEP", "GENERATION", "RESTARTS"),
-    )
+    _show_jobs(page["jobs"])
     if page.get("next_cursor"):
         note(f"There are more than {limit} jobs; see --limit.")
     return 0
+
+
+def _show_jobs(listed: list[Json]) -> None:
+    """Project, group and tags have a column only where some job has one."""
+    used = [
+        name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
+    ]
+    counts = ("STEP", "GENERATION", "RESTARTS")
+    rows = (
+        (
+            job["job_id"],
+            job["name"],
+            shown_status(job),
+            steps(job),
+            job["generation"],
+            job["restarts"],
+            local_time(job.get("created_at")),
+            *map(_labels(job).get, used),
+            job.get("reason"),
+        )
+        for job in listed
+    )
+    columns = ("ID", "NAME", "STATUS", *counts, "CREATED", *map(str.upper, used), "REASON")
+    print_table(columns, rows, empty="No jobs.", right=counts)
+
+
+def show_labels(job: Json) -> None:
+    """Print whose a job is and what people have noted about it."""
+    for name, value in _labels(job).items():
+        for number, line in enumerate(value.splitlines()):
+            say(f"{'' if number else name:<12} {line}")
+
+
+def _labels(job: Json) -> dict[str, str]:
+    found = {
+        "project": None if job.get("project") == DEFAULT_PROJECT else job.get("project"),
+        "submitted_by": job.get("submitted_by"),
+        "group": job.get("group"),
+        "tags": shown_tags(job),
+        "notes": job.get("notes"),
+    }
+    return {name: value for name, value in found.items() if value}
 
 
 def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
@@ -76,6 +97,7 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     for name, value in _program(found):
         say(f"{name:<12} {value}")
     say(f"{'created':<12} {local_time(found.get('created_at'))}")
+    show_labels(found)
     for name, value in _result(found):
         say(f"{'result':<12} {name}: {value}")
     if workers := found.get("workers"):

@@ -1,4 +1,4 @@
-"""Resolves what the user typed (a job's id, an id prefix or a name) to exactly the intended job."""
+"""Resolves what the user typed (the id of a job or its run, an id prefix or a name) to exactly the intended job."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
     """
     known = list(jobs)
     for job in known:
-        if job["job_id"] == reference:
+        if reference in (job["job_id"], job.get("run_id")):
             return job
     if named := [job for job in known if job.get("name") == reference]:
         return _of_name(reference, named, use)

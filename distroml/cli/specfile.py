@@ -90,8 +90,12 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
 
 
 def _types(*, has_program: bool) -> Types:
-    """The field types. Variables stay text as typed: 1.10 is not 1.1."""
-    return value_types(JobSpec, has_program=has_program) | {"env.*": str}
+    """The field types. Variables and tags stay text as typed: 1.10 is not 1.1."""
+    return value_types(JobSpec, has_program=has_program) | {
+        "env.*": str,
+        "tags": str,
+        "tags.*": str,
+    }
 
 
 def _form_of(text: str) -> str:

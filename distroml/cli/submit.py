@@ -9,6 +9,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from distroml.cli.choosing import Repeated, Switch
 from distroml.cli.context import Ctx, print_json, print_json_line
 from distroml.cli.logs import follow_script
 from distroml.cli.specfile import read_spec
@@ -17,10 +18,8 @@ from distroml.cli.watch import watch_job
 from distroml.client import AsyncClient, Json
 from distroml.client.submission import Submission, prepare
 from distroml.errors import InvalidRequest
+from distroml.labels import plain_tags
 from distroml.trees import is_name
-
-Switch = Annotated[bool, Parameter(show_default=False)]
-Repeated = Annotated[list[str] | None, Parameter(json_list=False)]
 
 
 def submit(
@@ -31,7 +30,13 @@ def submit(
     workers: int | None = None,
     min_workers: int | None = None,
     nodes: int | None = None,
+    cpus: float | None = None,
     name: str | None = None,
+    project: str | None = None,
+    tag: Repeated = None,
+    group: str | None = None,
+    notes: str | None = None,
+    webhook: str | None = None,
     code: str | None = None,
     no_code: Switch = False,
     env: Repeated = None,
@@ -54,7 +59,13 @@ def submit(
         workers: number of ranks.
         min_workers: fewest ranks to run with while slots are missing.
         nodes: over how many nodes the ranks of a script are spread; default: as few as possible.
+        cpus: limit of each worker's processor time, in processors.
         name: of the job; default: that of the script.
+        project: that the job belongs to; default: DISTROML_PROJECT.
+        tag: NAME or NAME=VALUE to find the job by; may be repeated.
+        group: a name that related jobs share.
+        notes: free text about the job.
+        webhook: URL that is told when the job ends, fails or recovers.
         code: directory that goes along; default for a script: the current one.
         no_code: send no files; the nodes have the script.
         env: NAME=value for the workers, or NAME for the value that it has here; may be repeated.
@@ -79,7 +90,12 @@ def submit(
         "resources.workers": workers,
         "resources.min_workers": min_workers,
         "resources.nodes": nodes,
+        "resources.cpus": cpus,
         "name": name,
+        "project": project,
+        "group": group,
+        "notes": notes,
+        "webhook": webhook,
         "secrets": secret,
         "environment": environment,
         "on_restart": on_restart,
@@ -89,7 +105,10 @@ def submit(
     }
     fields: Json = {path: value for path, value in options.items() if value is not None}
     fields |= _variables(env or ()) | _code(code, no_code=no_code)
-    submission = prepare(read_spec(spec, overrides or (), fields), Path(spec or "").parent)
+    document = read_spec(spec, overrides or (), fields)
+    if tag:
+        document["tags"] = document.get("tags", {}) | plain_tags(tag)
+    submission = prepare(document, Path(spec or "").parent)
     stays = follow or (script is not None and not detach)
     return ctx.run(lambda client: _send(client, submission, stays=stays, as_json=ctx.json))
 

@@ -38,3 +38,15 @@ def steps(job: Json) -> str:
     """Completed and total steps, such as ``120/400``."""
     total = job.get("total_steps")
     return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))
+
+
+def figure(answer: Json, name: str, form: str) -> str | None:
+    """One number of an answer for people; None if it has no value."""
+    value = answer[NOT_FINITE].get(name, answer[name])
+    return None if value is None else format(float(value), form)
+
+
+def shown_tags(job: Json) -> str:
+    """Such as ``baseline, data=v2``."""
+    tags = job.get("tags", {})  # older nodes have none
+    return ", ".join(f"{name}={value}" if value else name for name, value in tags.items())

@@ -19,9 +19,11 @@ from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
 from distroml.client.code.selection import Reason
 from distroml.errors import CodeMissing, InvalidSpec
+from distroml.labels import with_plain_tags
 from distroml.launchers import python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
 from distroml.spec_scripts import command_of
+from distroml.text.values import unwrapped
 from distroml.trees import is_name
 
 MAX_DERIVED_NAME_CHARACTERS: Final = 48
@@ -49,9 +51,14 @@ class Submission:
         return await client.submit(self.document | code)
 
 
+def default_project() -> str | None:
+    """The project that ``DISTROML_PROJECT`` names, if any."""
+    return unwrapped(os.environ.get("DISTROML_PROJECT", "")) or None
+
+
 def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
     """The document as the API takes it: people write a list for a command, one word for a list, and false for a variable."""
-    plain = dict(document)
+    plain: Json = with_plain_tags(dict(document))
     for field in ("script", "on_restart"):
         if isinstance(words := plain.get(field), list | tuple):
             plain[field] = shlex.join(_word(word, field) for word in words)
@@ -92,6 +99,8 @@ def prepare(
             shipped.
     """
     document = with_shorthands_expanded(described)
+    if project := default_project():
+        document.setdefault("project", project)
     validated(document)
     document, notes = without_launcher(document)
     spec = validated(document)

@@ -16,6 +16,7 @@ from distroml.client import downloads
 from distroml.client.answers import NOT_FINITE, figures, numbers, shown_status, steps
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.blocking import Client, run_on
+from distroml.client.calls.experiments import TagsLike
 from distroml.client.python import call
 from distroml.client.python.connections import client_for
 from distroml.client.python.functions import COMMAND
@@ -148,6 +149,24 @@ class Job(Generic[_Result]):
             self._client,
             lambda client: downloads.download(client, self.id, path, target, force=force),
         ).target
+
+    def summary(self) -> Json:
+        """Its step, rate (``steps_per_s``), time left (``eta_s``) and loss."""
+        return self._client.summary(self.id)
+
+    def label(
+        self, *, tags: TagsLike = (), notes: str | None = None, group: str | None = None
+    ) -> None:
+        """Change its tags, notes or group. Other tags stay; one with the value None is removed."""
+        self._client.label(self.id, tags=tags, notes=notes, group=group)
+
+    def pause(self) -> None:
+        """Ask it to save and free its slots. Its status is PAUSED once it has."""
+        self._client.pause(self.id)
+
+    def resume(self) -> None:
+        """Let it go on from where it was paused."""
+        self._client.resume(self.id)
 
     def stop(self) -> None:
         """Ask it to end, unless it already has: a script gets SIGTERM, and time to save."""

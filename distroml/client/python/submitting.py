@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import numbers
 import os
+import secrets
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -11,12 +14,14 @@ from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
 
 from distroml.client.asynchronous import Json
 from distroml.client.blocking import run_on
+from distroml.client.calls.experiments import TagsLike
 from distroml.client.code.package import Package, pack
 from distroml.client.python import call, functions
 from distroml.client.python.connections import client_for
 from distroml.client.python.job import Job
 from distroml.client.submission import Submission, job_name, prepare, words_of
-from distroml.errors import InvalidSpec
+from distroml.errors import InvalidSpec, NotBuilt
+from distroml.labels import MAX_NAME_CHARACTERS, MAX_PARAMS, MAX_VALUE_CHARACTERS
 from distroml.misspelt import meant
 from distroml.printable import printable
 
@@ -24,6 +29,8 @@ _Result = TypeVar("_Result")
 
 Script = str | os.PathLike[str]
 """A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
+_FUNCTION_FIRST = frozenset({"project", "tags", "notes", "group", "webhook"})
+"""Options that are arguments wherever the function takes them, as they were before jobs had such options."""
 
 
 class Options(TypedDict, total=False):
@@ -44,6 +51,12 @@ class Options(TypedDict, total=False):
     max_restarts: int
     time_limit_s: int
     priority: int
+    project: str
+    """Default: ``DISTROML_PROJECT``."""
+    tags: TagsLike
+    notes: str
+    group: str
+    webhook: str
     url: str | Sequence[str]
     """The nodes to ask; default: ``DISTROML_URL``."""
     quiet: bool
@@ -69,6 +82,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
+            So are project, tags, notes, group and webhook, unless the function takes them.
             Other keywords are arguments of the function.
 
     Raises:
@@ -84,7 +98,7 @@ class Template:
     def __init__(
         self, target: Script | Callable[..., Any], args: Sequence[Any], keywords: Mapping[str, Any]
     ) -> None:
-        known = Options.__annotations__
+        known = Options.__annotations__.keys() - _taken_by(target, args)
         options = cast(Options, {name: keywords[name] for name in keywords if name in known})
         self._kwargs = {name: keywords[name] for name in keywords if name not in known}
         self._target, self._args = target, args
@@ -96,6 +110,11 @@ class Template:
         else:
             _check_no_keywords(self._kwargs)
             self._prepared = prepare(_document(options) | {"script": _command(target, args)})
+        document = self._prepared.document
+        self.group: str = document.get(
+            "group", f"{job_name(document['name'])}-{secrets.token_hex(3)}"
+        )
+        """What the jobs of a sweep share; empty if the cluster has no groups yet."""
         for note in self._prepared.notes:
             self.tell(note)
 
@@ -106,9 +125,12 @@ class Template:
     def submit(self, params: Mapping[str, Any], number: int | None = None) -> Job[Any]:
         """One job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` ends the job's name."""
         document, package = dict(self._prepared.document), self._prepared.package
+        implied: Json = {}
         if number is not None:
+            implied["group"] = self.group
             document["name"] = f"{job_name(document['name'])}-{number}"
         if callable(self._target):
+            implied["params"] = _recorded(self._kwargs, params)
             # Secrets are masked in the text of an error, which they could not be in a pickle of it.
             package = functions.with_call(
                 package or Package(),
@@ -121,8 +143,44 @@ class Template:
             document["script"] += " " + shlex.join(
                 f"--{name}={value}" for name, value in params.items()
             )
-        job = run_on(self._client, Submission(document, package).send)
+        job = self._send(document, package, {name: one for name, one in implied.items() if one})
         return Job(job["job_id"], url=self._client.urls)
+
+    def _send(self, document: Json, package: Package | None, implied: Json) -> Json:
+        """Submit with the ``implied`` fields, which nobody asked for, or without them where the cluster is too old for them."""
+        try:
+            return run_on(self._client, Submission(implied | document, package).send)
+        except (InvalidSpec, NotBuilt) as error:
+            if error.field not in implied.keys() - document.keys():
+                raise
+        self.group = ""
+        return run_on(self._client, Submission(document, package).send)
+
+
+def _taken_by(target: object, args: Sequence[Any]) -> set[str]:
+    taken = set()
+    for name in _FUNCTION_FIRST:
+        with contextlib.suppress(TypeError, ValueError):
+            inspect.signature(cast(Any, target), follow_wrapped=False).bind_partial(
+                *args, **{name: None}
+            )
+            taken.add(name)
+    return taken
+
+
+def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
+    """The parameters of a function's run: those of its sweep, and keywords that are numbers. Other text may be a credential."""
+    given = {name: one for name, one in keywords.items() if isinstance(one, numbers.Real)} | dict(
+        swept
+    )
+    return {name[:MAX_NAME_CHARACTERS]: _param(given[name]) for name in list(given)[-MAX_PARAMS:]}
+
+
+def _param(value: Any) -> bool | int | float | str:
+    if isinstance(value, numbers.Real) and abs(value) < 2**63:  # which NaN is not
+        whole = isinstance(value, numbers.Integral)
+        return value if isinstance(value, bool) else int(value) if whole else float(value)
+    return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
 
 
 def _document(options: Options) -> Json:

@@ -40,6 +40,8 @@ class Best:
     value: float
     job: Job[Any]
     trials: Sequence[Trial] = field(repr=False)
+    group: str = field(default="", repr=False)
+    """What its jobs share, for ``distroml experiments --group``."""
 
 
 def sweep(
@@ -86,14 +88,15 @@ def sweep(
         )
     choose = max if direction(study, best_is) == "max" else min
     wanted = itertools.islice(proposals(space, study), trials)
-    ended = _Sweep(Template(target, args, options), metric).run(wanted, at_once)
+    template = Template(target, args, options)
+    ended = _Sweep(template, metric).run(wanted, at_once)
     valued = [trial for trial in ended if not math.isnan(trial.value)]
     if not valued:
         raise JobFailed(f"No trial has a value. The first: {_described(ended[0])}") from ended[
             0
         ].error
     best = choose(valued, key=lambda trial: trial.value)
-    return Best(best.params, best.value, best.job, ended)
+    return Best(best.params, best.value, best.job, ended, template.group)
 
 
 class _Sweep:

@@ -1,0 +1,164 @@
+"""Searching and comparing runs, their labels and summaries, and purging them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+from urllib.parse import quote
+
+import msgspec
+
+from distroml.client.calls.base import Calls, blocking, job_path, new_key
+from distroml.client.transport import Json, Params
+from distroml.labels import plain_tags
+
+TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
+"""``name`` or ``name=value``, several of these, or values by name."""
+
+
+class ExperimentCalls(Calls):
+    """Wherever jobs are chosen, ``name`` may have ``*`` and ``?``, and a tag without a value means any value."""
+
+    async def summary(self, job_id: str) -> Json:
+        """Steps, rate, time left and loss of a job."""
+        return await self._transport.call("GET", job_path(job_id, "summary"))
+
+    async def summaries(
+        self,
+        *,
+        status: str | None = None,
+        name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Json:
+        """One page of summaries, newest first: ``{"summaries": [...], "next_cursor": ...}``."""
+        params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
+        return await self._transport.call("GET", "/api/jobs/summaries", params=params)
+
+    async def experiments(
+        self,
+        filter: str | None = None,
+        *,
+        sort: str | None = None,
+        status: str | None = None,
+        name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Json:
+        """One page of runs: ``{"runs": [...], "total": ..., "next_cursor": ...}``.
+
+        Args:
+            filter: such as ``metrics.loss < 0.5 and params.lr = 0.1``.
+            sort: such as ``metrics.accuracy desc``; default: the newest first.
+        """
+        page = {"filter": filter, "sort": sort, "limit": limit, "cursor": cursor}
+        params = {**choosing(status, name, project, group, tags), **page}
+        return await self._transport.call("GET", "/api/experiments", params=params)
+
+    async def experiment(self, run_id: str) -> Json:
+        """One run, by its id or that of its job, with parameters, metrics and artifacts."""
+        return await self._transport.call("GET", f"/api/experiments/{quote(run_id, safe='')}")
+
+    async def compare(
+        self,
+        run_ids: Sequence[str],
+        *,
+        metrics: Sequence[str] | None = None,
+        best_is: Mapping[str, Literal["min", "max"]] | None = None,
+        max_points: int | None = None,
+    ) -> Json:
+        """Runs (or jobs) side by side: parameters that differ, and final value, best value and curve of each metric."""
+        names = [metrics] if isinstance(metrics, str) else metrics
+        body = _body(run_ids=run_ids, metrics=names, best_is=best_is, max_points=max_points)
+        return await self._transport.call("POST", "/api/experiments/compare", body=body)
+
+    async def label(
+        self,
+        job_id: str,
+        *,
+        tags: TagsLike = (),
+        notes: str | None = None,
+        group: str | None = None,
+        key: str | None = None,
+    ) -> Json:
+        """Change tags, notes or group, and return the job. Other tags stay; one with the value None is removed."""
+        body = _body(tags=plain_tags(tags), notes=notes, group=group)
+        return await self._transport.call(
+            "PATCH", job_path(job_id), body=body, key=key or new_key()
+        )
+
+    async def purge(
+        self,
+        *,
+        status: str | Sequence[str] | None = None,
+        older_than_s: float | None = None,
+        name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
+        all: bool = False,
+        dry_run: bool = False,
+        key: str | None = None,
+    ) -> Json:
+        """Forget the ended jobs that meet all given conditions: ``{"removed": [ids], "count": ...}``.
+
+        Args:
+            all: needed where no condition is given.
+            dry_run: only say what would be removed.
+        """
+        body = _body(
+            status=status,
+            older_than_s=older_than_s,
+            name=name,
+            project=project,
+            group=group,
+            tags=_words(tags),
+            all=all,
+            dry_run=dry_run,
+        )
+        return await self._transport.call(
+            "POST", "/api/jobs/purge", body=body, key=key or new_key()
+        )
+
+
+class BlockingExperimentCalls:
+    """The same for ``Client``."""
+
+    summary = blocking(ExperimentCalls.summary)
+    summaries = blocking(ExperimentCalls.summaries)
+    experiments = blocking(ExperimentCalls.experiments)
+    experiment = blocking(ExperimentCalls.experiment)
+    compare = blocking(ExperimentCalls.compare)
+    label = blocking(ExperimentCalls.label)
+    purge = blocking(ExperimentCalls.purge)
+
+
+def choosing(
+    status: str | None, name: str | None, project: str | None, group: str | None, tags: TagsLike
+) -> Params:
+    """The query parameters that choose among jobs."""
+    return {
+        "status": status,
+        "name": name,
+        "project": project,
+        "group": group,
+        "tag": _words(tags) or None,
+    }
+
+
+def _words(tags: TagsLike) -> list[str]:
+    if not isinstance(tags, Mapping):
+        return [tags] if isinstance(tags, str) else list(tags)
+    return [
+        name if value is None else f"{name}={value}" for name, value in plain_tags(tags).items()
+    ]
+
+
+def _body(**fields: object) -> bytes:
+    return msgspec.json.encode({name: value for name, value in fields.items() if value is not None})
