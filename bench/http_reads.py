@@ -7,7 +7,7 @@ also that of consensus and reports. The bare route answers 16 bytes, whatever ou
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -17,7 +17,7 @@ from msgspec import Struct
 from bench.http_load import closed_loop, get
 from bench.parts import Bench, Part, Say, run_parts
 from bench.players import playing
-from bench.processes import cpu_s
+from bench.processes import exact_cpu_s
 from bench.table import Aim, Row, compare
 from distroml.local_cluster import LocalCluster
 
@@ -35,22 +35,19 @@ class Scale(Struct, frozen=True, kw_only=True):
     jobs: int
 
 
-FULL = Scale(runs=7, seconds=1.5, jobs=1000)
-QUICK = Scale(runs=3, seconds=0.5, jobs=300)
+FULL = Scale(runs=21, seconds=0.4, jobs=1000)
+QUICK = Scale(runs=7, seconds=0.25, jobs=300)
 
 
 class _Server(Struct, frozen=True):
     pid: int
     port: int
 
-    async def rate(self, requests: Sequence[bytes], seconds: float) -> float:
-        """Answers per processor second, to these requests in turn."""
-        before_s, request = cpu_s(self.pid), itertools.cycle(requests).__next__
-        answers, used_s = 0, 0.0
-        while not used_s:  # the kernel counts in ticks
-            load = await closed_loop([("127.0.0.1", self.port)], request, CLIENTS, seconds)
-            answers, used_s = answers + len(load.latencies_s), cpu_s(self.pid) - before_s
-        return answers / used_s
+    async def rate(self, requests: Iterator[bytes], seconds: float) -> float:
+        """Answers per processor second."""
+        before_s = exact_cpu_s(self.pid)
+        load = await closed_loop([("127.0.0.1", self.port)], requests.__next__, CLIENTS, seconds)
+        return len(load.latencies_s) / (exact_cpu_s(self.pid) - before_s)
 
 
 async def _measure(bench: Bench[Scale], *, auth: bool) -> list[Row]:
@@ -71,10 +68,12 @@ async def _measure(bench: Bench[Scale], *, auth: bool) -> list[Row]:
         rows = []
         for what, paths, aim, note in cases:
             bench.say(f"GET {what} {how}")
+            requests = itertools.cycle([get(path, token) for path in paths])
+            bare_requests = itertools.repeat(get("/health", token))
             own, other = [], []
             for _ in range(bench.scale.runs):
-                own.append(await ours.rate([get(one, token) for one in paths], bench.scale.seconds))
-                other.append(await bare.rate([get("/health", token)], bench.scale.seconds))
+                own.append(await ours.rate(requests, bench.scale.seconds))
+                other.append(await bare.rate(bare_requests, bench.scale.seconds))
             row = partial(compare, f"GET {what} {how}", "1/cpu s", "higher", aim=aim, note=note)
             rows.append(row(ours=own, peer_name="bare aiohttp", peer=other))
         return rows

@@ -167,6 +167,14 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def exact_cpu_s(pid: int) -> float:
+    """As ``cpu_s``, but not in ticks (clock_getcpuclockid(3))."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise Broken(f"process {pid} has no clock: {os.strerror(error)}")
+    return time.clock_gettime(clock.value)
+
+
 def kill_tree(pid: int) -> None:
     """SIGKILL a process and all below it; it is stopped first, so that it neither starts nor reaps any meanwhile."""
     with contextlib.suppress(ProcessLookupError):

@@ -12,19 +12,14 @@ from distroml.http.table import Access, check_project_role
 _ROLES = {Access.READ: Role.READ, Access.SUBMIT: Role.SUBMIT, Access.ADMIN: Role.ADMIN}
 
 
-def absent_job(caller: Caller, path: Mapping[str, str], state: ClusterState) -> str | None:
-    """The id in the path, if it is of no job that the caller may read."""
-    job_id = path.get("job_id")
-    if job_id is None:
-        return None
-    job = state.jobs.get(job_id)
-    return None if job is not None and caller.may(Role.READ, job.project) else job_id
-
-
-def absent_project(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
-    """Whether the path names a project that the caller could read, but that the state lacks."""
+def finds_all(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
+    """Whether the job or project that the path names, if any, is there for the caller to read."""
+    roles = caller.roles
+    if "job_id" in path:
+        job = state.jobs.get(path["job_id"])
+        return job is not None and (ALL_PROJECTS in roles or job.spec.project in roles)
     name = path.get("project")
-    return name is not None and state.project(name) is None and caller.may(Role.READ, name)
+    return name is None or (state.project(name) is not None and caller.may(Role.READ, name))
 
 
 def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: ClusterState) -> None:
@@ -37,6 +32,8 @@ def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: Cl
         PermissionDenied: the role is too low.
         NotFound: the path names a project of which the caller is no member.
     """
+    if access is Access.READ and "job_id" in path:
+        return  # who finds a job may read it
     if access is Access.CLUSTER_ADMIN and not caller.may(Role.ADMIN, ALL_PROJECTS):
         raise PermissionDenied(
             "This needs the role 'admin' in all projects; ask an administrator of the cluster."

@@ -5,17 +5,18 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import cast
+from collections.abc import Mapping
 
 from aiohttp import hdrs, web
 
 from distroml.accounts import ALL_PROJECTS, NOBODY, Caller, Role
 from distroml.errors import Unavailable
 from distroml.http import limits
-from distroml.http.access import absent_job, absent_project, authorize
+from distroml.http.access import authorize, finds_all
 from distroml.http.addresses import client_address, network_of
 from distroml.http.closing import LastingRequests
 from distroml.http.guards import check_origin
+from distroml.http.job_bodies import JobBodies
 from distroml.http.limits import Query, Read
 from distroml.http.scope import ScopedServices
 from distroml.http.services import Services
@@ -49,21 +50,26 @@ class Admission:
             streams=streams,
             lasting=LastingRequests(services.authenticator.ended),
             telemetry=Telemetry(services, (requests, streams, self._by_token, self._by_address)),
+            job_bodies=JobBodies(services),
             openapi=openapi,
         )
 
     async def serve(self, route: Route, request: web.Request) -> web.StreamResponse:
         """The handler's response. Raises what the request is refused with."""
         services, shared = self._services, self.shared
-        check_origin(request, services.settings, services.state().nodes.values())
-        address = self._address(request)
-        if not route.probe:
-            self._limit_address(address)
+        address = self.check_source(request, rate_limited=route.rate_limited)
         public = route.access is Access.PUBLIC
         caller = NOBODY if public else await self._caller(route, request, address)
         query = limits.parse_query(request, route.query)
-        absent = None if public else await self._authorize(route, request, caller, query)
-        scoped = cast(Services, ScopedServices(services, caller, address, absent))
+        absent = None
+        if not public:
+            path, state = request.match_info, services.state()
+            linearizable = isinstance(query, Read) and query.consistency == "linearizable"
+            if linearizable or not finds_all(caller, path, state):
+                absent = await self._catch_up(caller, path, query)
+                state = services.state()
+            authorize(caller, route.access, path, state)
+        scoped = ScopedServices(services, caller, address, absent)
         call = Call(request, scoped, shared, caller, address)
         if route.gated:
             shared.requests.acquire(caller.subject)
@@ -74,16 +80,19 @@ class Admission:
             if route.gated:
                 shared.requests.release(caller.subject)
 
-    def _address(self, request: web.Request) -> str:
-        peer, proxies = request.remote or "", self._services.settings.trusted_proxies
-        if not proxies:
-            return peer
-        return client_address(peer, request.headers.getall(hdrs.X_FORWARDED_FOR, ()), proxies)
-
-    def _limit_address(self, address: str) -> None:
+    def check_source(self, request: web.Request, *, rate_limited: bool = True) -> str:
+        """Refuse a foreign web page, and an address that sends too much. Returns the client's address."""
         services = self._services
-        if services.settings.address_rate_per_s is not None or services.authenticator.required:
+        settings, address = services.settings, request.remote or ""
+        check_origin(request, services)
+        if settings.trusted_proxies:
+            hops = request.headers.getall(hdrs.X_FORWARDED_FOR, ())
+            address = client_address(address, hops, settings.trusted_proxies)
+        if rate_limited and (
+            settings.address_rate_per_s is not None or services.authenticator.required
+        ):
             self._by_address.take(network_of(address), time.monotonic())
+        return address
 
     async def _caller(self, route: Route, request: web.Request, address: str) -> Caller:
         services = self._services
@@ -98,29 +107,26 @@ class Admission:
         )
         if caller is NOBODY:
             raise authenticator.missing()
-        if caller.subject:
+        if caller.subject and route.rate_limited:
             self._by_token.take(caller.subject, time.monotonic())
         return caller
 
-    async def _authorize(
-        self, route: Route, request: web.Request, caller: Caller, query: Query
-    ) -> str | None:
-        """Check the role, in a state that is new enough. Returns the path's job if the request must not touch it.
+    async def _catch_up(self, caller: Caller, path: Mapping[str, str], query: Query) -> str | None:
+        """Catch up with all acknowledged writes. Returns the path's job if it is still absent for the caller.
 
-        A job that is absent here may have been submitted at another node a moment ago. A foreign job
-        takes the same way, so that not even the time tells them apart.
+        What the path names may have been made at another node a moment ago. What is foreign takes the
+        same way, so that not even the time tells them apart.
         """
-        services, path = self._services, request.match_info
-        absent = absent_job(caller, path, services.state())
-        if isinstance(query, Read) and query.consistency == "linearizable":
-            await services.read_barrier(services.settings.write_timeout_s)
-        elif absent_project(caller, path, services.state()) or (absent and isinstance(query, Read)):
+        services = self._services
+        if isinstance(query, Read) and query.consistency == "local":
             with contextlib.suppress(Unavailable):  # then what is known here has to do
                 await services.read_barrier(UNKNOWN_JOB_WAIT_S)
-        elif absent and caller.may(Role.ADMIN, ALL_PROJECTS):
-            absent = None  # allowed whichever project it is in, so the log can decide
-        elif absent:
+        elif (
+            "job_id" in path
+            and not isinstance(query, Read)
+            and caller.may(Role.ADMIN, ALL_PROJECTS)
+        ):
+            return None  # allowed whichever project the job is in, so the log can decide
+        else:
             await services.read_barrier(services.settings.write_timeout_s)
-        state = services.state()
-        authorize(caller, route.access, path, state)
-        return absent and absent_job(caller, path, state)
+        return None if finds_all(caller, path, services.state()) else path.get("job_id")

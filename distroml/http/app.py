@@ -1,9 +1,8 @@
 """The HTTP server of a node: route table in, listening socket out.
 
-A request passes, outermost first: ``observe`` (id, headers, counters) → ``problem_middleware`` (errors become
-documents, or break off what was begun) → ``admission`` (origin, credentials, role, limits) → the route's
-handler. What the HTTP parser itself refuses never becomes a request; ``_Protocol`` answers that with a problem document
-too.
+A request is routed, passes ``admission`` and reaches its handler. Whatever is raised on the way becomes a problem
+document, and every answer is counted. There are no middlewares, which would cost more than most handlers do. What the
+HTTP parser itself refuses never becomes a request; ``_Protocol`` answers that with a problem document too.
 """
 
 from __future__ import annotations
@@ -11,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
-from aiohttp import web
+from aiohttp import hdrs, web
 from aiohttp.web_protocol import RequestHandler
+from multidict import istr
 
 from distroml.errors import InvalidRequest
 from distroml.http import limits, openapi, problems
@@ -26,12 +26,13 @@ from distroml.http.services import Services
 from distroml.http.table import Route
 from distroml.http.tls import TlsListener
 
-NODE_HEADER = "X-DistroML-Node"
-REQUEST_ID_HEADER = "X-Request-Id"
 UNKNOWN_ROUTE = "none"
 """Label of requests that match no route; their paths are not bounded."""
 
-_ROUTE = web.RequestKey("route", Route)
+_NODE = istr("X-DistroML-Node")
+_INDEX = istr(limits.INDEX_HEADER)
+_REQUEST_ID = istr(problems.REQUEST_ID_HEADER)
+_TYPE_OPTIONS = istr("X-Content-Type-Options")
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ class HttpServer:
         self._openapi = openapi.document(ROUTES, services.version)
         self._admission = Admission(services, self._openapi)
         self.shared = self._admission.shared
+        self._counts = self.shared.telemetry.requests
         self.app = self._application()
         self._runner: _Runner | None = None
         self._tls: TlsListener | None = None
@@ -58,6 +60,7 @@ class HttpServer:
         self._runner = _Runner(
             self.app,
             self._services,
+            self._serve_rest,
             access_log=None,
             keepalive_timeout=settings.keepalive_timeout_s,
             shutdown_timeout=settings.shutdown_timeout_s,
@@ -86,62 +89,75 @@ class HttpServer:
             self._runner = None
 
     def _application(self) -> web.Application:
-        app = web.Application(
-            client_max_size=self._services.settings.body_max_bytes,
-            middlewares=(self._observe, problems.problem_middleware),
-        )
+        app = web.Application(client_max_size=self._services.settings.body_max_bytes)
         app.on_response_prepare.append(self._sign)
-        methods: dict[str, list[str]] = {}
         for route in ROUTES:
-            handler = self._handler(route)
+            handler = partial(self._serve, route)
             resource = app.router.add_resource(route.pattern, name=None)
             served = ["GET", "HEAD"] if route.method == "GET" and route.head else [route.method]
             for method in served:
                 resource.add_route(method, handler, expect_handler=_expect)
-            methods.setdefault(route.pattern, []).extend(served)
-        for path, served in methods.items():
-            app.router.add_route("OPTIONS", path, _options(sorted({*served, "OPTIONS"})))
         return app
 
-    def _handler(self, route: Route) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
-        async def handle(request: web.Request) -> web.StreamResponse:
-            request[_ROUTE] = route
-            return await self._admission.serve(route, request)
+    async def _sign(self, request: web.Request, response: web.StreamResponse) -> None:
+        sign(self._services, request, response)
 
-        return handle
-
-    @web.middleware
-    async def _observe(self, request: web.Request, handler: problems.Handler) -> web.StreamResponse:
+    async def _serve(self, route: Route, request: web.Request) -> web.StreamResponse:
         began = time.perf_counter()
-        response = await handler(request)
-        route = request.get(_ROUTE)
-        label = route.name if route else UNKNOWN_ROUTE
-        method = request.method if request.method in _METHODS else "other"
-        is_stream = route is not None and not route.head and response.status < 300
+        try:
+            response = await self._admission.serve(route, request)
+        except Exception as error:
+            response = problems.respond_raised(request, error)
+        status = response.status
+        is_stream = not route.head and status < 300
         duration_s = None if is_stream else time.perf_counter() - began
-        self.shared.telemetry.answered(method, label, response.status, duration_s)
-        _log.debug("%s %s -> %d", request.method, request.rel_url.raw_path, response.status)
+        self._counts.answered(request.method, route.name, status, duration_s)
+        if _log.isEnabledFor(logging.DEBUG):
+            _log.debug("%s %s -> %d", request.method, request.rel_url.raw_path, status)
         return response
 
-    async def _sign(self, request: web.Request, response: web.StreamResponse) -> None:
-        sign(request, response, self._services)
-        request[problems.RESPONSE_BEGUN] = True
+    async def _serve_rest(self, request: web.Request) -> web.StreamResponse:
+        """What no route takes: OPTIONS, a method that the path does not have, an unknown path."""
+        began = time.perf_counter()
+        try:
+            self._admission.check_source(request)
+            response = _options(request)
+        except Exception as error:
+            response = problems.respond_raised(request, error)
+        method = request.method if request.method in _METHODS else "other"
+        self._counts.answered(method, UNKNOWN_ROUTE, response.status, time.perf_counter() - began)
+        return response
 
 
-def sign(request: web.BaseRequest, response: web.StreamResponse, services: Services) -> None:
+def _options(request: web.Request) -> web.StreamResponse:
+    """The answer to OPTIONS. Raises the router's refusal for all else."""
+    refusal = request.match_info.http_exception
+    if not isinstance(refusal, web.HTTPMethodNotAllowed):
+        raise web.HTTPNotFound
+    allowed = sorted({*refusal.allowed_methods, "OPTIONS"})
+    if request.method != "OPTIONS":
+        raise web.HTTPMethodNotAllowed(request.method, allowed)
+    return web.Response(status=204, headers={"Allow": ", ".join(allowed)})
+
+
+def sign(services: Services, request: web.BaseRequest, response: web.StreamResponse) -> None:
     """The headers that every response of a node carries."""
-    response.headers[NODE_HEADER] = services.name
-    response.headers.setdefault(limits.INDEX_HEADER, str(services.state().index))
-    response.headers[REQUEST_ID_HEADER] = problems.request_id_of(request)
-    response.headers.setdefault("X-Content-Type-Options", "nosniff")
-    response.headers.setdefault("Cache-Control", "no-store")
-    if response.content_length is None:
-        # The response is streamed. nginx would buffer some KiB first, unless it is told otherwise.
-        response.headers.setdefault("X-Accel-Buffering", "no")
+    headers = response.headers
+    if not isinstance(response, web.Response):
+        # It is streamed, and its handler goes on. nginx would buffer some KiB first, unless it is told otherwise.
+        request[problems.RESPONSE_BEGUN] = True
+        headers[_REQUEST_ID] = problems.request_id_of(request)
+        if response.content_length is None:
+            headers.setdefault("X-Accel-Buffering", "no")
+    headers[_NODE] = services.name
+    headers.setdefault(_INDEX, str(services.state().index))
+    headers.setdefault(_REQUEST_ID, problems.new_request_id())
+    headers.setdefault(_TYPE_OPTIONS, "nosniff")
+    headers.setdefault(hdrs.CACHE_CONTROL, "no-store")
 
 
 async def _expect(request: web.Request) -> web.StreamResponse | None:
-    """``Expect``: go on for 100-continue, refuse the rest; aiohttp calls this before the middlewares."""
+    """``Expect``: go on for 100-continue, refuse the rest; aiohttp calls this before the handler."""
     if request.headers["Expect"].lower() != "100-continue":
         return problems.respond_http(
             request, web.HTTPExpectationFailed(text="Only 'Expect: 100-continue' can be met.")
@@ -149,13 +165,6 @@ async def _expect(request: web.Request) -> web.StreamResponse | None:
     await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     request.writer.output_size = 0  # the answer itself has not begun
     return None
-
-
-def _options(allowed: list[str]) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
-    async def options(request: web.Request) -> web.StreamResponse:
-        return web.Response(status=204, headers={"Allow": ", ".join(allowed)})
-
-    return options
 
 
 class _Protocol(RequestHandler):
@@ -186,7 +195,7 @@ class _Protocol(RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """As the base class says: called for parse errors and for what escaped the middlewares."""
+        """As the base class says: called for parse errors and for what escaped a handler."""
         if request.writer.output_size > 0:
             raise ConnectionError("an answer is on its way already")
         if status >= 500:
@@ -196,7 +205,7 @@ class _Protocol(RequestHandler):
             first = (message or "").strip().splitlines()[:1] or ["no details"]
             detail = f"This is not a valid HTTP request: {first[0][:200]}"
             response = problems.respond(request, InvalidRequest(detail))
-        sign(request, response, self._services)
+        sign(self._services, request, response)
         response.force_close()
         return response
 
@@ -204,8 +213,16 @@ class _Protocol(RequestHandler):
 class _Server(web.Server):
     """Makes a ``_Protocol`` per connection."""
 
-    def __init__(self, base: web.Server, services: Services, **kwargs: Any) -> None:
-        super().__init__(base.request_handler, request_factory=base.request_factory)
+    def __init__(
+        self, base: web.Server, services: Services, unrouted: problems.Handler, **kwargs: Any
+    ) -> None:
+        async def handle(request: Any) -> web.StreamResponse:
+            try:
+                return await base.request_handler(request)
+            except web.HTTPException:  # the router's: handlers raise none
+                return await unrouted(request)
+
+        super().__init__(handle, request_factory=base.request_factory)
         self._services = services
         self._protocol_options = kwargs
 
@@ -217,12 +234,14 @@ class _Server(web.Server):
 class _Runner(web.AppRunner):
     __slots__ = ("_options", "_services")
 
-    def __init__(self, app: web.Application, services: Services, **options: Any) -> None:
+    def __init__(
+        self, app: web.Application, services: Services, unrouted: problems.Handler, **options: Any
+    ) -> None:
         super().__init__(
             app, shutdown_timeout=options.pop("shutdown_timeout"), handle_signals=False
         )
         self._services = services
-        self._options = options
+        self._options = {"unrouted": unrouted, **options}
 
     async def _make_server(self) -> web.Server:
         return _Server(await super()._make_server(), self._services, **self._options)

@@ -9,37 +9,32 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Iterable
+from functools import lru_cache
 from urllib.parse import urlsplit
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from distroml.errors import InvalidRequest
-from distroml.http.limits import HttpSettings
-from distroml.model import Node
+from distroml.http.services import Services
 
 _READS = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def check_origin(request: web.Request, settings: HttpSettings, nodes: Iterable[Node]) -> None:
+def check_origin(request: web.Request, services: Services) -> None:
     """Refuse what a foreign web page may have caused.
-
-    Args:
-        nodes: of the cluster; the hosts of their URLs are known names.
 
     Raises:
         web.HTTPMisdirectedRequest: ``Host`` is a name that is not this node's.
         web.HTTPForbidden: a write or WebSocket from another origin.
     """
-    host = request.headers.get("Host", "")
-    name, _ = _split(host)
-    if host and not _is_ours(name, settings, nodes):
+    host = request.headers.get(hdrs.HOST, "")
+    if host and not (_needs_no_dns(host) or _is_ours(host, services)):
         raise web.HTTPMisdirectedRequest(
             text=f"Host '{host[:200]}' is not a name of this node; use its address, or start the node with "
             "this name in --allowed-hosts."
         )
-    upgrade = request.headers.get("Upgrade", "").lower() == "websocket"
+    upgrade = request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
     if request.method in _READS and not upgrade:
         return
     origin = request.headers.get("Origin")
@@ -55,17 +50,23 @@ def check_origin(request: web.Request, settings: HttpSettings, nodes: Iterable[N
         raise web.HTTPForbidden(text="Another site's page caused this request; it may not do this.")
 
 
-def _is_ours(name: str, settings: HttpSettings, nodes: Iterable[Node]) -> bool:
-    if name == "localhost" or name.endswith(".localhost"):
-        return True
+@lru_cache(maxsize=64)
+def _needs_no_dns(host: str) -> bool:
+    """Whether it is an IP address or localhost, which nobody can rebind."""
+    name, _ = _split(host)
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        allowed = settings.allowed_hosts
-        if "*" in allowed or name in allowed or name == socket.gethostname().lower():
-            return True
-        return any(name == _host_of(node.http) for node in nodes)
+        return name == "localhost" or name.endswith(".localhost")
     return True
+
+
+def _is_ours(host: str, services: Services) -> bool:
+    (name, _), allowed = _split(host), services.settings.allowed_hosts
+    if "*" in allowed or name in allowed or name == socket.gethostname().lower():
+        return True
+    nodes = services.state().nodes.values()
+    return any(name in node.http.lower() and name == _host_of(node.http) for node in nodes)
 
 
 def _host_of(url: str) -> str | None:
@@ -87,6 +88,7 @@ def _same(origin: str, host: str) -> bool:
     return default is not None and theirs == (name, port or default)
 
 
+@lru_cache(maxsize=64)
 def _split(host: str) -> tuple[str, int | None]:
     try:
         parts = urlsplit(f"//{host}")

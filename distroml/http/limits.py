@@ -42,7 +42,7 @@ MAX_HEADER_BYTES = 32 * 1024
 MAX_HEADERS = 100
 MAX_QUERY_PAIRS = 64
 TOKEN_RATE_PER_S = 2000.0
-"""Enough for 1,000 external workers on one token, each with a heartbeat and a barrier a second."""
+"""Far more than dashboards and sweeps send, and well below what a node can answer."""
 ADDRESS_RATE_PER_S = 4000.0
 """More than a token's, so that one token cannot use up the rate of a host that several people share."""
 KEY_HEADER = "Idempotency-Key"
@@ -145,6 +145,8 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
     Raises:
         InvalidRequest: unknown, repeated, mistyped or out of range; ``field`` names it.
     """
+    if not request.rel_url.raw_query_string and not _has_required(kind):
+        return kind()
     types = _field_types(kind)
     if len(request.query) > MAX_QUERY_PAIRS:
         raise InvalidRequest(f"More than {MAX_QUERY_PAIRS} query parameters.")
@@ -178,6 +180,11 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
 @cache
 def _field_types(kind: type[Struct]) -> dict[str, Any]:
     return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+
+
+@cache
+def _has_required(kind: type[Struct]) -> bool:
+    return any(field.required for field in msgspec.structs.fields(kind))
 
 
 def _is_tuple(kind: Any) -> bool:

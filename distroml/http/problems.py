@@ -10,7 +10,7 @@ import errno
 import inspect
 import logging
 import math
-import uuid
+import random
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -22,6 +22,7 @@ from distroml import errors
 from distroml.errors import DistroMLError, InvalidRequest, Unavailable
 
 PROBLEM_TYPE = "application/problem+json"
+REQUEST_ID_HEADER = "X-Request-Id"
 REQUEST_ID = web.RequestKey("request_id", str)
 RESPONSE_BEGUN = web.RequestKey("response_begun", bool)
 """Set with the headers of a response: no other can follow on its connection."""
@@ -29,6 +30,7 @@ RETRY_AFTER_S = 1
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+_ids = random.Random()
 _log = logging.getLogger(__name__)
 
 
@@ -105,14 +107,12 @@ def from_outcome(slug: str, detail: str) -> DistroMLError:
 
 def new_request_id() -> str:
     """16 hex digits that join an answer to the node's log."""
-    return uuid.uuid4().hex[:16]
+    return _ids.randbytes(8).hex()
 
 
 def request_id_of(request: web.BaseRequest) -> str:
     """The id given to this request, made on first use."""
-    if REQUEST_ID not in request:
-        request[REQUEST_ID] = new_request_id()
-    return request[REQUEST_ID]
+    return request.setdefault(REQUEST_ID, new_request_id())
 
 
 def respond(request: web.BaseRequest, error: DistroMLError) -> web.Response:
@@ -163,20 +163,20 @@ def _log_defect(request: web.BaseRequest, error: BaseException) -> None:
     _log.error("request %s %s %s failed", request_id, request.method, request.path, exc_info=error)
 
 
-@web.middleware
-async def problem_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turns whatever a handler raises into a problem document, or breaks off the response that it had begun."""
-    try:
-        return await handler(request)
-    except ConnectionResetError:
-        raise  # the client is gone: nobody to tell
-    except Exception as error:
-        if RESPONSE_BEGUN not in request:
-            return _respond_any(request, error)
-        _log_defect(request, error)
-        if request.transport is not None:
-            request.transport.abort()
-        raise ConnectionResetError("a response could not be completed") from error
+def respond_raised(request: web.Request, error: Exception) -> web.StreamResponse:
+    """The problem document of whatever a handler raised.
+
+    Raises:
+        ConnectionResetError: the client is gone, or a response was begun and is now broken off.
+    """
+    if isinstance(error, ConnectionResetError):
+        raise error
+    if not request.get(RESPONSE_BEGUN):
+        return _respond_any(request, error)
+    _log_defect(request, error)
+    if request.transport is not None:
+        request.transport.abort()
+    raise ConnectionResetError("a response could not be completed") from error
 
 
 def _respond_any(request: web.Request, error: Exception) -> web.StreamResponse:
@@ -217,7 +217,8 @@ def _document(
         field=field,
     )
     members = {**(extra or {}), **msgspec.to_builtins(problem)}
-    return web.Response(status=status, body=msgspec.json.encode(members), content_type=PROBLEM_TYPE)
+    headers = {"Content-Type": PROBLEM_TYPE, REQUEST_ID_HEADER: problem.request_id}
+    return web.Response(status=status, body=msgspec.json.encode(members), headers=headers)
 
 
 def _slug_of(status: int) -> tuple[str, str]:

@@ -51,7 +51,7 @@ def refusals(route: Route) -> tuple[Refusal, ...]:
         found += _WITH_CREDENTIALS
     if "{" in route.path:
         found.append(NotFound)
-    if not route.probe:
+    if route.gated or route.rate_limited:
         found.append(TooManyRequests)
     if route.method != "GET":
         found += _WITH_BODY

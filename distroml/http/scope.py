@@ -16,6 +16,7 @@ from distroml.commands import AnyCommand, Outcome, Requested, Write
 from distroml.consensus.state import ClusterState
 from distroml.errors import NotFound
 from distroml.http.services import ObservedNode, Services
+from distroml.model import Job
 from distroml.reports import NodeReport
 
 _V = TypeVar("_V")
@@ -48,6 +49,11 @@ class ScopedServices:
         fields["projects"] = _Filtered(whole.projects, lambda name, _: name in roles)
         return _ScopedState(**fields, cluster_slots_used=whole.slots_used)
 
+    def job(self, job_id: str) -> Job | None:
+        """A shorter way to ``state().jobs.get``."""
+        job, roles = self._node.state().jobs.get(job_id), self._caller.roles
+        return job if job and (ALL_PROJECTS in roles or job.spec.project in roles) else None
+
     def observed(self) -> Mapping[str, ObservedNode]:
         observed = self._node.observed()
         if ALL_PROJECTS in self._caller.roles:
@@ -55,7 +61,7 @@ class ScopedServices:
         return {name: self._with_own_workers(node) for name, node in observed.items()}
 
     def waiting(self) -> Mapping[str, str]:
-        return _Filtered(self._node.waiting(), lambda job_id, _: self._sees(job_id))
+        return _Filtered(self._node.waiting(), lambda job_id, _: self.job(job_id) is not None)
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
         """As the node's, in the caller's name and with idempotency keys that are the caller's own."""
@@ -71,14 +77,10 @@ class ScopedServices:
         outcome = await self._node.propose(command, timeout_s)
         return replace(outcome, detail=outcome.detail.replace(f"'{prefix}", "'", 1))
 
-    def _sees(self, job_id: str) -> bool:
-        job, roles = self._node.state().jobs.get(job_id), self._caller.roles
-        return ALL_PROJECTS in roles or (job is not None and job.project in roles)
-
     def _with_own_workers(self, node: ObservedNode) -> ObservedNode:
         if not node.report.workers:
             return node
-        own = tuple(fact for fact in node.report.workers if self._sees(fact.job_id))
+        own = tuple(fact for fact in node.report.workers if self.job(fact.job_id))
         return _Observed(replace(node.report, workers=own), node.age_s, node.connected)
 
 

@@ -20,7 +20,9 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, NotFound, PermissionDenied
 from distroml.http import limits
 from distroml.http.closing import Closing, LastingRequests
+from distroml.http.job_bodies import JobBodies
 from distroml.http.limits import HttpSettings, Query
+from distroml.http.scope import ScopedServices
 from distroml.http.services import Services
 from distroml.http.telemetry import Telemetry
 from distroml.http.throttling import Gate, Share
@@ -53,6 +55,7 @@ class Shared(Struct, frozen=True, kw_only=True):
     streams: Gate
     lasting: LastingRequests
     telemetry: Telemetry
+    job_bodies: JobBodies
     openapi: bytes
 
 
@@ -60,12 +63,16 @@ class Call(Struct, frozen=True):
     """One request in the hands of a handler."""
 
     request: web.Request
-    services: Services
-    """The node as the caller may see it (``scope``)."""
+    scope: ScopedServices
     shared: Shared
     caller: Caller
     address: str
     """The client's, also behind a trusted proxy."""
+
+    @property
+    def services(self) -> Services:
+        """The node as the caller may see it."""
+        return self.scope  # type: ignore[return-value]  # it forwards the members that it lacks
 
     @property
     def streams(self) -> Share:
@@ -133,7 +140,9 @@ class Route(Struct, frozen=True, kw_only=True):
     gated: bool = True
     """Counts against ``requests_max``; probes and streams do not."""
     probe: bool = False
-    """For monitoring: answered while the node is behind or cut off, and however much its address sends."""
+    """For monitoring: answered while the node is behind or cut off."""
+    rate_limited: bool = True
+    """False where a refusal would pass for a death: probes, and what external workers live by."""
     head: bool = True
     """A GET also answers HEAD."""
 
@@ -145,12 +154,12 @@ class Route(Struct, frozen=True, kw_only=True):
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:
     """A JSON response of anything msgspec encodes; NaN and infinities become null."""
-    return web.Response(
-        status=status,
-        body=msgspec.json.encode(body),
-        content_type=limits.JSON_TYPE,
-        headers={name.replace("_", "-"): value for name, value in headers.items()},
+    response = web.Response(
+        status=status, body=msgspec.json.encode(body), content_type=limits.JSON_TYPE
     )
+    for name, value in headers.items():
+        response.headers[name.replace("_", "-")] = value
+    return response
 
 
 def job_of(call: Call) -> Job:
@@ -159,7 +168,7 @@ def job_of(call: Call) -> Job:
     Raises:
         NotFound: there is none of that id.
     """
-    job = call.services.state().jobs.get(call.job_id)
+    job = call.scope.job(call.request.match_info["job_id"])
     if job is None:
         raise NotFound(f"There is no job '{call.job_id}'.", field="job_id")
     return job
@@ -175,9 +184,13 @@ def project_of(call: Call, role: Role, named: str | None) -> str:
     caller, state = call.caller, call.services.state()
     if named is None and not caller.may(role, DEFAULT_PROJECT):
         own = [name for name in state.projects if caller.may(role, name)]
-        if len(own) != 1:
+        if not own:
+            raise PermissionDenied(
+                f"This needs the role '{role}', which you have in no project; ask an administrator."
+            )
+        if len(own) > 1:
             raise NotFound(
-                f"Name a project. You have the role '{role}' in: {', '.join(own) or 'none'}.",
+                f"Name a project. You have the role '{role}' in: {', '.join(own)}.",
                 field="project",
             )
         return own[0]

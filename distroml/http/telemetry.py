@@ -1,4 +1,4 @@
-"""Prometheus: what is counted as it happens (requests here, jobs in ``tally``), and facts read at each scrape.
+"""Prometheus: what is counted as it happens (``request_counts``, ``tally``), and facts read at each scrape.
 
 Labels are bounded: route names instead of paths, active jobs only, registered nodes only.
 """
@@ -9,22 +9,20 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from prometheus_client import (
     CollectorRegistry,
-    Histogram,
     disable_created_metrics,
     generate_latest,
 )
-from prometheus_client import Counter as HttpCounter
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from distroml.http import views
+from distroml.http.request_counts import RequestCounts
 from distroml.http.services import Services
 from distroml.http.throttling import Gate, RateLimit
 from distroml.model import NodeStatus
 
 MAX_JOBS = 256
 """Active jobs with series of their own; the oldest are shown."""
-_LATENCY_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _JOB_METRICS = ("loss", "throughput", "accuracy")
 MAX_RANKS = 1024
 """Ranks with series of their own, of all active jobs together."""
@@ -37,28 +35,11 @@ class Telemetry:
     def __init__(self, services: Services, throttles: Sequence[Gate | RateLimit]) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]  # start times of series: a third more lines that nobody reads
         self._registry = CollectorRegistry()
-        self._requests = HttpCounter(
-            "distroml_http_requests_total",
-            "HTTP requests answered.",
-            ("method", "route", "code"),
-            registry=self._registry,
-        )
-        self._durations = Histogram(
-            "distroml_http_request_duration_seconds",
-            "Time to answer an HTTP request; streams are left out.",
-            ("method", "route"),
-            buckets=_LATENCY_BUCKETS_S,
-            registry=self._registry,
-        )
+        self.requests = RequestCounts()
+        self._registry.register(self.requests)
         self._registry.register(_ClusterFacts(services))
         self._registry.register(_NodeCounts(services, throttles))
         self._registry.register(services.tally)
-
-    def answered(self, method: str, route: str, code: int, duration_s: float | None) -> None:
-        """Count one answer; ``duration_s`` is None for streams."""
-        self._requests.labels(method, route, str(code)).inc()
-        if duration_s is not None:
-            self._durations.labels(method, route).observe(duration_s)
 
     def exposition(self) -> bytes:
         """All metrics in the Prometheus text format."""

@@ -34,13 +34,13 @@ from distroml.http import limits, views
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
 from distroml.http.references import check_store, sender_of, with_origin
+from distroml.http.routes.webhooks import check_receiver
 from distroml.http.table import (
     Access,
     Answer,
     Call,
     Route,
     job_of,
-    json_response,
     newest_of,
     project_of,
 )
@@ -94,7 +94,10 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
         run_id=f"run-{secrets.token_hex(8)}",
         spec=named,
     )
-    if spec.code is not None and not levels.refusal(state.level, command):
+    supported = not levels.refusal(state.level, command)
+    if spec.webhook is not None and supported:
+        await check_receiver(call, spec.webhook)
+    if spec.code is not None and supported:
         sender = sender_of(call.caller, state)
         uploads, replicas = call.services.uploads, spec.checkpointing.replicas
         command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
@@ -190,13 +193,10 @@ async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
     """A job as it stands, also as the answer to a write."""
-    facts, newest = views.facts_of(call.services.observed()), await newest_of(call, job)
-    view = views.job_view(
-        job, facts, newest, call.now, call.services.waiting, call.services.state().level
+    body = call.shared.job_bodies.of(job, await newest_of(call, job))
+    return web.Response(
+        status=status, body=body, content_type=limits.JSON_TYPE, headers=replayed(outcome)
     )
-    response = json_response(view, status=status)
-    response.headers.update(replayed(outcome))
-    return response
 
 
 def bytes_of(spec: JobSpec) -> bytes:

@@ -80,7 +80,7 @@ ROUTES = (
         handler=get_health,
         answers=(Answer(200, "Health", HealthView),),
         gated=False,
-        probe=True,
+        rate_limited=False,
     ),
     Route(
         method="GET",
@@ -93,7 +93,7 @@ ROUTES = (
         answers=(Answer(200, "Ready", ReadyView),),
         errors=(Unavailable,),
         gated=False,
-        probe=True,
+        rate_limited=False,
     ),
     Route(
         method="GET",
