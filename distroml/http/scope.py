@@ -66,7 +66,7 @@ class ScopedServices:
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
         """As the node's, in the caller's name and with idempotency keys that are the caller's own."""
         caller = self._caller
-        if isinstance(command, Requested):
+        if isinstance(command, Requested) and command.by is None:
             command = replace(command, by=caller.actor(self._address))
         # No key has a space, so no caller can spell another's.
         prefix = f"{caller.subject} " if caller.subject else ""
