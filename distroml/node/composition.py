@@ -42,6 +42,7 @@ from distroml.node.endings import (
     leave_within,
     raise_for_dead,
 )
+from distroml.node.isolating import isolate
 from distroml.node.registration import FAREWELL_TIMEOUT_S, Registration
 from distroml.node.services import NodeServices, Parts
 from distroml.node.tracing import trace_recoveries
@@ -149,6 +150,7 @@ class Node:
             told=lambda *news: self.supervisor.tell_ranks(*news),
             monotonic=time.monotonic,
         )
+        isolation = isolate(config)
         self.copies = Copies(
             node=config.name,
             voters=frozenset(config.voters),
@@ -160,6 +162,7 @@ class Node:
             shared=self.replicator.sharing.shared,
             landed=lambda path: self.collector.landed(path),
             leaving=lambda: self.stopping,
+            handover=isolation.checkpoints,
         )
         local = SupervisorSettings(
             node=config.name,
@@ -198,8 +201,10 @@ class Node:
             arrived=self.barriers.arrive,
             rank_host=lambda: self.doors.host,
             copies=self.copies.for_workers,
+            sandboxes=isolation.sandboxes,
             folders=FolderService(
                 self.blobs,
+                handover=isolation.files,
                 state=lambda: self.replica.state,
                 current=lambda: self.registration.done,
                 propose=self.proposer.propose,
