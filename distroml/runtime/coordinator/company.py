@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from distroml.reports import ALL_NODES
 
 if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduler import Host
+    from distroml.runtime.coordinator.placement import Host
 
 
 def companies(hosts: Collection[Host]) -> list[frozenset[str]]:

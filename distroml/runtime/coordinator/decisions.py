@@ -15,7 +15,8 @@ from distroml.runtime.coordinator.facts import (
     ranks_of,
 )
 from distroml.runtime.coordinator.node_survey import Survey
-from distroml.runtime.coordinator.scheduler import Placement, Schedule
+from distroml.runtime.coordinator.placement import Placement
+from distroml.runtime.coordinator.scheduler import Schedule
 
 
 class WriteManifest(Struct, frozen=True, kw_only=True):

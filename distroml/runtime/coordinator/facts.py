@@ -39,7 +39,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     stop_deadline_s: float = 300.0
     """From a stop request until all ranks have finished."""
     limit_wait_s: float = 10.0
-    """How long a run that must end during recovery waits for slots to save its ranks' state."""
+    """How long a run that must end or pause during recovery waits for slots to save its ranks' state."""
     echo_wait_s: float = 0.5
     """How long to wait for the root cause when only echoes of a failure are seen."""
     suspect_echo_wait_s: float = 3.5
@@ -165,7 +165,9 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     write_failures: dict[CheckpointKey, str] = {}
     """Manifests that it gave up on, with the reason."""
     began_s: Mapping[str, float] = {}
-    """When (monotonic seconds) runs first started, by job."""
+    """When (monotonic seconds) runs last left the queue, by job."""
+    full: frozenset[str] = frozenset()
+    """Projects that store all that their quota allows."""
     ranks: dict[tuple[str, str, int], dict[int, WorkerFact]] = {}
     """What ``members_facts`` found, by job, run and generation: a turn asks more than once."""
 
@@ -179,6 +181,7 @@ def look(
     writing: frozenset[CheckpointKey] = frozenset(),
     write_failures: Mapping[CheckpointKey, str] | None = None,
     began_s: Mapping[str, float] | None = None,
+    full: frozenset[str] = frozenset(),
 ) -> Facts:
     """The facts of this turn. ``previous`` is the last turn's value, None in a leader's first turn."""
     seen = previous.sightings if previous else {}
@@ -193,6 +196,7 @@ def look(
         writing=writing,
         write_failures=dict(write_failures or {}),
         began_s=began_s or {},
+        full=full,
     )
     for job in state.active_jobs():
         facts.sightings[job.job_id] = _sighting(seen.get(job.job_id), job, facts, now.monotonic_s)
@@ -208,12 +212,17 @@ def sighting_of(job: Job, facts: Facts) -> Sighting:
 
 
 def lasted_s(job: Job, facts: Facts, now: Now) -> float:
-    """For how long the run has lasted since it first started, failures included; 0 before."""
-    if job.started_at is None:
+    """For how long the run has lasted since it first started, with failures and without pauses; 0 before."""
+    return (job.release.ran_s if job.release else 0.0) + admitted_s(job, facts, now)
+
+
+def admitted_s(job: Job, facts: Facts, now: Now) -> float:
+    """For how long the run has lasted since it last left the queue."""
+    if job.admitted_at is None:
         return 0.0
     began_s = facts.began_s.get(job.job_id)
     if began_s is None:
-        return max(0.0, now.wall_s - job.started_at)
+        return max(0.0, now.wall_s - job.admitted_at)
     return now.monotonic_s - began_s
 
 

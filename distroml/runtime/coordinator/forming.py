@@ -8,6 +8,7 @@ newest checkpoint, for whose commit a recovery waits a moment.
 from __future__ import annotations
 
 from distroml.commands import FormGeneration, PlaceSpares
+from distroml.consensus.usage import takes_gpus, usage_of
 from distroml.model import Generation, Job, JobStatus, Member
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoint_progress import progress, write_decisions
@@ -29,19 +30,14 @@ from distroml.runtime.coordinator.facts import (
     workers_of,
 )
 from distroml.runtime.coordinator.node_survey import Survey
-from distroml.runtime.coordinator.scheduler import (
-    Placement,
-    Request,
-    describe,
-    may_go_on,
-    side_by_side,
-)
+from distroml.runtime.coordinator.occupancy import may_go_on
+from distroml.runtime.coordinator.placement import Placement, Request, describe, side_by_side
 
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
 
 def request_of(
-    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey, *, nominated: bool
 ) -> Request:
     """What a job that is ``WAITING`` asks the scheduler for."""
     recovering = job.status is JobStatus.RECOVERING
@@ -59,6 +55,10 @@ def request_of(
         survivors=tuple(member for member, fact in left if fact.generation > 0),
         prepared=tuple(member.node for member, fact in left if fact.generation == 0),
         held=_held(job, facts, now, settings, left) if recovering else "",
+        project=job.project,
+        gpus=takes_gpus(job.spec),
+        admitted=usage_of(job).slots,
+        nominated=nominated,
     )
 
 
@@ -73,6 +73,13 @@ def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
         for name, fact in workers_of(job, facts)
         if name in incarnations and may_go_on(fact, name, job)
     )
+
+
+def has_unsaved_steps(turn: Turn, job: Job) -> bool:
+    """Whether a recovering job has more than its last commit: in survivors, or in a checkpoint that is being committed."""
+    done = _survivors_step(_left_of(job, turn.facts, turn.survey)) or 0
+    committing = _awaited(job, turn.facts, turn.now, turn.settings, None) is not None
+    return committing or done > job.steps_in(job.origin())
 
 
 def _survivors_step(left: _Left) -> int | None:
@@ -119,7 +126,7 @@ def _awaited(
 
 
 def on_waiting(turn: Turn, job: Job) -> list[Decision]:
-    """For a QUEUED job: form the first generation once the scheduler has found slots for its ranks."""
+    """For a QUEUED job: form a generation once the scheduler has found slots for its ranks."""
     placement = turn.schedule.placements.get(job.job_id)
     return [_form(turn, job, placement, None)] if placement else []
 

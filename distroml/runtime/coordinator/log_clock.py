@@ -46,5 +46,10 @@ class LogClock:
 
 
 def is_measured(job: Job) -> bool:
-    """Whether an active job recovers, up to its first step."""
-    return bool(job.incidents) and job.incidents[-1].first_step_at is None
+    """Whether an active job recovers, up to its first step or a pause."""
+    last = job.incidents[-1] if job.incidents else None
+    return (
+        last is not None
+        and last.first_step_at is None
+        and last.generation >= job.admitted_generation
+    )

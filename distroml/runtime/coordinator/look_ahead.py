@@ -56,6 +56,7 @@ def with_next_generations(
         writing=facts.writing | writing,
         write_failures=facts.write_failures,
         began_s=facts.began_s,
+        full=facts.full,
     )
     following = [
         replace(decision, together=True)

@@ -20,11 +20,11 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from distroml.commands import AnyCommand, Outcome, RaiseLevel, RegisterNode, SetNodeStatus
+from distroml.commands import AnyCommand, Outcome, RegisterNode, SetNodeStatus
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
-from distroml.model import GONE, Event
+from distroml.model import GONE, WAITING, Event
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.coordinator.committing import Committer
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
@@ -36,6 +36,7 @@ from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.coordinator.queue_window import present_part
 from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
 from distroml.runtime.coordinator.run_clocks import RunClocks
+from distroml.runtime.coordinator.storage_quota import StorageMeter
 
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
@@ -128,6 +129,7 @@ class Coordinator:
             is_deleting=is_deleting,
         )
         self._clocks = RunClocks()
+        self._storage = StorageMeter()
         self._window: tuple[ClusterState, int, ClusterState] | None = None
         """Cache: a state, the index that all nodes had applied, and the part of that state that
         turns look at."""
@@ -181,7 +183,7 @@ class Coordinator:
             state, seen = self._replica.state, self._seen_state()
             self._watched = self._look(seen, before, now)
             left_out = state.jobs.keys() - seen.jobs.keys()
-            behind = {one: FAR_BEHIND for one in left_out if not state.jobs[one].terminal}
+            behind = {one: FAR_BEHIND for one in left_out if state.jobs[one].status in WAITING}
             self._waiting = behind | waiting_reasons(
                 seen, self._watched, now, self._settings.reconciler
             )
@@ -279,8 +281,9 @@ class Coordinator:
             began_s={
                 job.job_id: self._clocks.began_s(job, now)
                 for job in state.active_jobs()
-                if job.started_at is not None
+                if job.admitted_at is not None
             },
+            full=self._storage.full(self._replica.state, state, now.monotonic_s),
         )
 
     # --- decisions ---
@@ -363,6 +366,5 @@ def _subject(command: AnyCommand) -> str:
     """The job or node that a decision is about. Decisions on the same one are carried out in order."""
     if isinstance(command, SetNodeStatus | RegisterNode):
         return f"node {command.name}"
-    if isinstance(command, RaiseLevel):
-        return "the cluster"
-    return f"job {command.job_id}"
+    job_id = getattr(command, "job_id", None)
+    return "the cluster" if job_id is None else f"job {job_id}"

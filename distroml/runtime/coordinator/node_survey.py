@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from distroml.commands import SetNodeStatus
 from distroml.consensus.state import ClusterState
-from distroml.model import FailureKind, Member, Node, NodeStatus
+from distroml.model import ADMITTED, FailureKind, Member, Node, NodeStatus
 from distroml.reports import NodeReport
 from distroml.runtime.coordinator.facts import (
     Facts,
@@ -24,12 +24,12 @@ from distroml.runtime.coordinator.facts import (
     reported_to_hold,
 )
 from distroml.runtime.coordinator.failure_detector import Health
-from distroml.runtime.coordinator.scheduler import (
-    Host,
+from distroml.runtime.coordinator.occupancy import (
     assigned_places,
     leftover_workers,
     possible_workers,
 )
+from distroml.runtime.coordinator.placement import Host
 
 
 class GoneNode(Struct, frozen=True):
@@ -190,7 +190,7 @@ def _hosts(state: ClusterState, views: dict[str, NodeView]) -> tuple[Host, ...]:
     released = {
         job_id: job.change_index
         for job_id, job in state.jobs.items()
-        if job.change_index > oldest and job.generation and job.terminal
+        if job.change_index > oldest and job.generation and job.status not in ADMITTED
     }
     places = assigned_places(state.jobs.values())
     hosts = []

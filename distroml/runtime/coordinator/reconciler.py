@@ -8,7 +8,8 @@ that it is about, and the state machine refuses it if another one was formed mea
 A job's life cycle is the ``_HANDLERS`` table: one function per status. The parts live beside this
 module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed),
 ``failing`` (what follows), ``checkpoint_progress`` (which checkpoints are whole), ``completion``
-(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs where).
+(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs next), ``preemption`` (who makes room), ``pausing``
+(when slots are released).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from distroml.commands import (
     MarkStepped,
     RetireCheckpoints,
 )
+from distroml.commands.pausing import ReleaseSlots
 from distroml.consensus.state import ClusterState
 from distroml.model import WAITING, Job, JobStatus
 from distroml.reports import WorkerOutcome
@@ -63,6 +65,7 @@ from distroml.runtime.coordinator.failing import (
     unasked_stop,
     verdict_on,
 )
+from distroml.runtime.coordinator.fair_share import tenants_of
 from distroml.runtime.coordinator.forming import (
     change,
     on_recovering,
@@ -71,9 +74,12 @@ from distroml.runtime.coordinator.forming import (
     undo,
 )
 from distroml.runtime.coordinator.node_survey import survey
+from distroml.runtime.coordinator.pausing import release_at_once, release_when_saved
+from distroml.runtime.coordinator.preemption import preempt
 from distroml.runtime.coordinator.resizing import changes
 from distroml.runtime.coordinator.retention import describe_policy, surplus
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.storage_quota import requeue_if_full
 from distroml.runtime.coordinator.time_limit import end_overdue, reach_limit
 from distroml.runtime.coordinator.vacating import ask_to_vacate, end_when_vacated, has_no_successor
 
@@ -102,14 +108,21 @@ def reconcile(
         Decision(action=change, reason=f"node {change.name}: {change.reason}")
         for change in turn.survey.changes()
     ]
+    preempting = preempt(turn)
     for job in turn.active:
-        found = end_overdue(turn, job) or _HANDLERS[job.status](turn, job)
+        found = (
+            end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)
+        )
         decisions += found
         # Nothing comes between the end of a generation and the next one.
         if not any(isinstance(one.action, FailGeneration | FormGeneration) for one in found):
             decisions += _retire(state, job)
-            if not any(isinstance(one.action, FinishRun) for one in found):
-                decisions += reach_limit(turn, job)
+            if not any(isinstance(one.action, FinishRun | ReleaseSlots) for one in found):
+                decisions += (
+                    reach_limit(turn, job)
+                    or preempting.get(job.job_id)
+                    or requeue_if_full(turn, job)
+                )
     return decisions
 
 
@@ -136,7 +149,18 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
     seen = survey(state, facts, now, settings)
     active = tuple(state.active_jobs())
     waiting = [job for job in active if job.status in WAITING]
-    requests = [request_of(job, facts, now, settings, seen) for job in waiting]
+    nominated = {job.preempted.waiter for job in active if job.preempted}
+    requests = [
+        request_of(
+            job,
+            facts,
+            now,
+            settings,
+            seen,
+            nominated=(job.job_id, job.generation_number) in nominated,
+        )
+        for job in waiting
+    ]
     if seen.unheard:
         missing = ", ".join(seen.unheard)
         reason = f"waiting for the first report of node{'s'[: len(seen.unheard) != 1]} {missing}"
@@ -145,6 +169,7 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
         plan = schedule(
             requests,
             seen.hosts,
+            tenants_of(state, active, facts.full),
             returning_slots=seen.returning_slots,
             unfit=seen.without_slots,
         )
@@ -219,11 +244,12 @@ def _ended(
     committed."""
     at = progress(turn, done)
     stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
-    leaves = stopped and not run.job.is_to_end  # to move to another node
+    leaves = stopped and not run.job.is_to_end  # to go on elsewhere, or later
     if leaves and not done.generation.vacated:
         return fail_generation(turn, run, unasked_stop(turn, run), [])
     if leaves and not have_diverged(outcomes):
-        return end_when_vacated(turn, done, outcomes, at)
+        end = release_when_saved if run.job.is_to_release else end_when_vacated
+        return end(turn, done, outcomes, at)
     if ending := conclude(turn, done, outcomes, at):
         return [ending]
     lost = lost_at_the_end(turn, done, outcomes, at)
@@ -336,8 +362,8 @@ def _resumed_at(run: Running) -> int | None:
     return min((step for step in known if step is not None), default=None)
 
 
-def _on_ended(turn: Turn, job: Job) -> list[Decision]:
-    """COMPLETED, FAILED and CANCELLED: agents end leftover workers by themselves."""
+def _on_idle(turn: Turn, job: Job) -> list[Decision]:
+    """PAUSED, COMPLETED, FAILED and CANCELLED: agents end leftover workers by themselves."""
     return []
 
 
@@ -347,9 +373,9 @@ _HANDLERS: Final[dict[JobStatus, Callable[[Turn, Job], list[Decision]]]] = {
     JobStatus.RUNNING: _on_running,
     JobStatus.CHECKPOINTING: _on_running,
     JobStatus.RECOVERING: on_recovering,
-    JobStatus.PAUSED: _on_ended,
+    JobStatus.PAUSED: _on_idle,
     JobStatus.STOPPING: _on_stopping,
-    JobStatus.COMPLETED: _on_ended,
-    JobStatus.FAILED: _on_ended,
-    JobStatus.CANCELLED: _on_ended,
+    JobStatus.COMPLETED: _on_idle,
+    JobStatus.FAILED: _on_idle,
+    JobStatus.CANCELLED: _on_idle,
 }

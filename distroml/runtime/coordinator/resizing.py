@@ -11,11 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from distroml.consensus.usage import of_workers, spares_of, takes_gpus, workers_allowed
 from distroml.model import Job, JobStatus, Member
 from distroml.runtime.coordinator.company import in_company
 from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.facts import sighting_of
-from distroml.runtime.coordinator.scheduler import Host, Placement, place_spares, resize, without
+from distroml.runtime.coordinator.fair_share import Tenant
+from distroml.runtime.coordinator.placement import Host, Placement, place_spares, resize, without
 from distroml.runtime.coordinator.worker_versions import free_slots, of_version
 
 
@@ -61,20 +63,45 @@ class _Room:
 def changes(turn: Turn) -> dict[str, Placement]:
     """The target placement of each job that should change. If its members are the same, only spares
     change."""
-    room = _Room(turn.schedule.left)
+    room, tenants = _Room(turn.schedule.left), dict(turn.schedule.tenants)
     jobs = [job for job in turn.active if _is_settled(turn, job)]
-    jobs.sort(key=lambda job: (-job.spec.priority, job.submit_index))
+    jobs.sort(
+        key=lambda job: (
+            tenants[job.project].load,
+            job.project,
+            -job.spec.priority,
+            job.submit_index,
+        )
+    )
     found: dict[str, Placement] = {}
     for job in jobs:
-        placement = _moved(turn, job, room) or _grown(turn, job, room)
-        if placement is not None:
+        tenant = tenants[job.project]
+        placement = _moved(turn, job, room) or _grown(turn, job, room, tenant)
+        if placement is not None and job.generation is not None:
             room.take(m for m in placement.members if m.rank in placement.joining)
+            more = max(0, len(placement.members) - len(job.generation.members))
+            tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
             found[job.job_id] = placement
+    with_spares = [job for job in jobs if job.spec.resources.spares and job.job_id not in found]
+    return found | _spare_changes(turn, with_spares, room, tenants)
+
+
+def _spare_changes(
+    turn: Turn, jobs: Sequence[Job], room: _Room, tenants: dict[str, Tenant]
+) -> dict[str, Placement]:
+    """Spares get what ranks have left of slots and quotas, in the order of ``jobs``."""
     for job in jobs:
-        if job.generation is None or job.job_id in found:
-            continue
-        spares = _spares(turn, job, room)
+        tenant = tenants[job.project]
+        tenants[job.project] = replace(tenant, spares=tenant.spares - spares_of(job))
+    found = {}
+    for job in jobs:
+        assert job.generation is not None  # only settled jobs are looked at
+        tenant, gpus = tenants[job.project], takes_gpus(job.spec)
+        spares = _spares(
+            turn, job, room, tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
+        )
         room.take(spares)
+        tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         if _places(spares) != _places(job.generation.spares):
             found[job.job_id] = Placement(job.generation.members, spares=spares)
     return found
@@ -118,14 +145,15 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     return resize(staying, size, alike.values(), _nodes(job.generation.spares))
 
 
-def _grown(turn: Turn, job: Job, room: _Room) -> Placement | None:
+def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | None:
     assert job.generation is not None  # only settled jobs are looked at
     generation = job.generation
     missing = job.spec.resources.workers - len(generation.members)
-    if missing <= 0 or turn.schedule.blocked:
+    if missing <= 0 or not turn.schedule.may_grow(job.project):
         return None
     version = turn.survey.worker_protocol(generation.members)
     free = room.free(generation.members, version)
+    free = workers_allowed(tenant.quota, tenant.used, free, gpus=takes_gpus(job.spec))
     if free <= 0:
         return None
     settings = turn.settings
@@ -138,12 +166,12 @@ def _grown(turn: Turn, job: Job, room: _Room) -> Placement | None:
     return resize(generation.members, size, alike.values(), _nodes(generation.spares))
 
 
-def _spares(turn: Turn, job: Job, room: _Room) -> tuple[Member, ...]:
+def _spares(turn: Turn, job: Job, room: _Room, wanted: int) -> tuple[Member, ...]:
     """Places of spares: as many as are wanted and have room. Present ones stay unless their node has restarted without
     them.
     """
     assert job.generation is not None  # only settled jobs are looked at
-    wanted, first_rank = job.spec.resources.spares, len(job.generation.members)
+    first_rank = len(job.generation.members)
     if wanted == 0:
         return ()
     members = job.generation.members

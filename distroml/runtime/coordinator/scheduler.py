@@ -1,84 +1,51 @@
-"""Gang scheduling: strict FIFO within priorities, spread over the nodes, without preemption.
+"""Gang scheduling: each project has a strict line, and the projects take turns by their weights.
 
-Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host``
-per node that may get work. Jobs are taken in order of priority, then those recovering from a
-failure, then by submission. The first one that does not fit blocks the queue: nothing behind it may
-take the slots it waits for, else a large job would starve. A job larger than the cluster is
-skipped, since waiting for it would block everyone for nothing. A gang's nodes must all reach each
-other and, during an upgrade, have the same worker version.
+Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node that
+may get work. A line goes by priority, then those recovering from a failure, then by submission. The next job
+is always the first of the project with the fewest slots per weight.
 
-An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is
-free. Survivors of a failed generation keep their nodes, and their ranks if these still exist: they
-have the state. Their slots, like those of spares, count as free: the order of the queue protects
-them, and agents evict them if the slot goes to another job.
+The first job that finds too few slots blocks all lines: nothing may take the slots it waits for, else a large
+job would starve. One that waits for jobs of its own project to end, as under a quota, blocks only its own line.
+One that is larger than the cluster or its quota is skipped, since waiting for it would be for nothing.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from fractions import Fraction
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.model import ASSIGNED, Job, JobStatus, Member
-from distroml.reports import NodeReport, WorkerFact, WorkerPhase
-from distroml.runtime.control.protocol import FIRST_PROTOCOL
+from distroml.consensus.usage import Usage, exceeded
+from distroml.projects import Project
 from distroml.runtime.coordinator.company import companies, distance, in_company, largest
-from distroml.runtime.coordinator.shortfall import absent, counted, need, offer, remedy
-from distroml.runtime.coordinator.worker_versions import by_version, of_version, shortage
+from distroml.runtime.coordinator.fair_share import Tenant, fair_shares
+from distroml.runtime.coordinator.placement import (
+    Host,
+    Placement,
+    Request,
+    place_alike,
+    place_spares,
+    without,
+)
+from distroml.runtime.coordinator.shortfall import absent, need, offer, remedy
+from distroml.runtime.coordinator.worker_versions import of_version, shortage
+
+FOREIGN: Final = "a job of another project"
+"""All that a project is ever told of the others."""
 
 
-class Host(Struct, frozen=True, kw_only=True):
-    """A node that may get work, and what is free on it."""
+class Head(Struct, frozen=True, kw_only=True):
+    """The job that holds up its project's line."""
 
-    node: str
-    incarnation: int
-    slots: int
-    free: int
-    ready: bool = True
-    """False while its forkserver is not warm: a start there takes seconds."""
-    closed: bool = False
-    """True while it is drained: existing workers may stay, but no new ones are placed."""
-    worker_protocol: int = FIRST_PROTOCOL
-    """Version of its workers."""
-    apart: tuple[str, ...] = ()
-    """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
-
-
-class Request(Struct, frozen=True, kw_only=True):
-    """A job that waits for ``workers`` slots, or ``fewest`` at least."""
-
-    job_id: str
-    workers: int
-    priority: int
-    submit_index: int
-    fewest: int = 0
-    """0: as many as ``workers``."""
-    spares: int = 0
-    nodes: int | None = None
-    """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
-    for one host expect one disk."""
-    recovering: bool = False
-    survivors: tuple[Member, ...] = ()
-    """Processes that it has, with the ranks they had."""
-    prepared: tuple[str, ...] = ()
-    """Nodes of its spares, once for each."""
-    held: str = ""
-    """Why it may not start yet (backoff); its slots are kept for it meanwhile."""
-
-    @property
-    def least(self) -> int:
-        return self.fewest or self.workers
-
-
-class Placement(Struct, frozen=True):
-    """Where the ranks of a generation go, and its spares."""
-
-    members: tuple[Member, ...]
-    joining: tuple[int, ...] = ()
-    """Ranks of newcomers."""
-    spares: tuple[Member, ...] = ()
+    request: Request
+    by_quota: bool = False
+    behind: bool = False
+    """A job of another project has the first claim to free slots."""
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
@@ -90,356 +57,207 @@ class Schedule(Struct, frozen=True, kw_only=True):
     """What is free after that, for running jobs to grow into."""
     blocked: bool = False
     """True if a job is waiting for slots, in which case running jobs may not grow into them."""
+    heads: dict[str, Head] = {}
+    """By project, in queue order."""
+    tenants: dict[str, Tenant] = {}
+    """With the jobs that start now."""
+    shares: dict[str, Fraction] = {}
+
+    def may_grow(self, project: str) -> bool:
+        """Whether no waiting job needs what the project's running ones would grow into."""
+        tenant = self.tenants[project]
+        none_may_start = exceeded(tenant.quota, Usage(running_jobs=1), tenant.used)
+        return not self.blocked and (project not in self.heads or bool(none_may_start))
 
 
 def schedule(
     requests: Iterable[Request],
     hosts: Iterable[Host],
+    tenants: Mapping[str, Tenant] | None = None,
     *,
     returning_slots: int = 0,
     unfit: Sequence[str] = (),
 ) -> Schedule:
     """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
 
-    ``returning_slots`` are slots of nodes lost a moment ago. Nothing is placed on them, but a job
-    that fits only with them keeps its place in the line. ``unfit`` gives the reason for each node
-    that offers none.
+    A project that is not among ``tenants`` has no quota and uses nothing. ``returning_slots`` are slots of
+    nodes lost a moment ago. Nothing is placed on them, but a job that fits only with them keeps its place in
+    the line. ``unfit`` gives the reason for each node that offers none.
     """
-    left = {host.node: host for host in hosts}
-    total = sum(host.slots for host in left.values() if not host.closed)
-    groups = companies(left.values())
-    most = largest(left.values(), groups)
-    offered = offer(left.values())
-    starting: list[tuple[Request, Placement]] = []
-    waiting: dict[str, str] = {}
-    head: str | None = None
-    for request in sorted(requests, key=_queue_order):
-        needed = f"{need(request.least, request.workers)}; {offered}"
-        placed = None if head else _place_alike(request, left.values(), groups)
-        if head:
-            waiting[request.job_id] = f"{needed}; ahead of it: {head}"
-        elif placed is not None:
-            left = without(left, placed.members)
-            offered = offer(left.values())
-            if request.held:
-                waiting[request.job_id] = request.held
-            else:
-                starting.append((request, placed))
-        elif request.least > total + returning_slots:
-            waiting[request.job_id] = _joined(needed, absent(unfit) or remedy(request.least))
-        elif request.least > most + returning_slots:
-            apart = "more than nodes offer that reach each other"
-            waiting[request.job_id] = _joined(needed, absent(unfit), apart)
-        else:
-            head = request.job_id
-            versions = shortage(request.least, left.values())
-            apart = distance(request.least, left.values(), groups)
-            waiting[request.job_id] = _joined(needed, absent(unfit), versions, apart, request.held)
-    placements: dict[str, Placement] = {}
-    for request, placed in starting:
-        version = left[placed.members[0].node].worker_protocol
-        alike = in_company(of_version(left, version), (one.node for one in placed.members))
-        spares = place_spares(request.spares, len(placed.members), alike)
-        left = without(left, spares)
-        placements[request.job_id] = replace(placed, spares=spares)
-    return Schedule(placements=placements, waiting=waiting, left=left, blocked=head is not None)
+    lines: defaultdict[str, deque[Request]] = defaultdict(deque)
+    for request in sorted(requests, key=_line_order):
+        lines[request.project].append(request)
+    known = {name: Tenant(project=Project(name=name)) for name in lines} | dict(tenants or {})
+    serving = _Pass(hosts, known, lines, returning_slots, unfit)
+    turns = sorted(_turn_order(known[name], line[0]) for name, line in lines.items())
+    while turns:
+        project = heapq.heappop(turns)[-1]
+        line = lines[project]
+        serving.serve(line.popleft())
+        if line:
+            heapq.heappush(turns, _turn_order(serving.tenants[project], line[0]))
+    return serving.finish()
 
 
-def _place_alike(
-    request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]
-) -> Placement | None:
-    """Where the ranks of one job go if all workers must have the same version, and their nodes be in one of the ``groups``.
-
-    Prefer the placement that keeps the most survivors, then the one with the most ranks, then the
-    newest version.
-    """
-    found = (
-        place(request, [host for host in alike if host.node in group])
-        for alike in by_version(hosts).values()
-        for group in reversed(groups)  # save the largest for jobs that need it
-    )
-    return max(
-        (placement for placement in found if placement is not None),
-        key=lambda one: (len(one.members) - len(one.joining), len(one.members)),
-        default=None,
-    )
-
-
-def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
-    """Where the ranks of one job go, or None if they do not fit.
-
-    Survivors stay. Newcomers go where the job has spares, then to the node with fewest of its ranks, then to the
-    one with most free slots (then by name), so that counts differ by at most one unless a node is full.
-    Newcomers' ranks on a node are adjacent.
-    """
-    usable = {host.node: host for host in hosts if host.free > 0}
-    kept = _kept(request, usable)
-    open_hosts = [host for host in usable.values() if not host.closed]
-    if request.recovering:
-        # Training stands still meanwhile: do not wait for a cold node if the warm ones suffice.
-        warm = [host for host in open_hosts if host.ready]
-        needed = request.workers - len(kept)
-        open_hosts = warm if _free(warm, kept) >= needed else open_hosts
-    size = min(request.workers, len(kept) + _free(open_hosts, kept))
-    if size < request.least:
-        return None
-    kept = kept[:size]
-    if request.nodes is not None:
-        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept)
-    counts = _deal(size, open_hosts, kept, request.prepared)
-    return _numbered(kept, counts, usable, size)
-
-
-def resize(
-    kept: Sequence[Member], size: int, hosts: Iterable[Host], prepared: Iterable[str] = ()
-) -> Placement:
-    """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
-
-    There must be enough slots.
-    """
-    own = [one.node for one in kept]
-    with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
-    open_hosts = [host for host in with_own.values() if not host.closed]
-    return _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
-
-
-def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tuple[Member, ...]:
-    """Up to ``wanted`` slots for spares, spread like ranks; their numbers follow those of the ranks."""
-    open_hosts = [host for host in hosts.values() if not host.closed and host.free > 0]
-    counts = _deal(min(wanted, _free(open_hosts, ())), open_hosts, (), ())
-    spares: list[Member] = []
-    for node, count in counts.items():
-        for local_rank in range(count):
-            rank = first_rank + len(spares)
-            spares.append(Member(rank, local_rank, node, hosts[node].incarnation))
-    return tuple(spares)
-
-
-def without(hosts: Mapping[str, Host], members: Iterable[Member]) -> dict[str, Host]:
-    """The hosts with these members' slots subtracted."""
-    left = dict(hosts)
-    for member in members:
-        host = left[member.node]
-        left[member.node] = replace(host, free=host.free - 1)
-    return left
-
-
-def locally_ranked(members: Iterable[Member]) -> tuple[Member, ...]:
-    """The members by rank, with their local ranks counted anew."""
-    local: dict[str, int] = {}
-    ranked = []
-    for member in sorted(members, key=lambda one: one.rank):
-        local_rank = local.get(member.node, 0)
-        local[member.node] = local_rank + 1
-        ranked.append(Member(member.rank, local_rank, member.node, member.incarnation))
-    return tuple(ranked)
-
-
-def side_by_side(placement: Placement) -> Placement:
-    """Renumber the ranks to be consecutive on each node, as scripts expect. Script ranks hold no
-    state."""
-    first: dict[str, int] = {}
-    for member in placement.members:
-        first.setdefault(member.node, member.rank)
-    sorted_by_node = sorted(placement.members, key=lambda one: (first[one.node], one.rank))
-    numbers = {member.rank: number for number, member in enumerate(sorted_by_node)}
-    members = (
-        Member(numbers[one.rank], one.local_rank, one.node, one.incarnation)
-        for one in sorted_by_node
-    )
-    joining = tuple(sorted(numbers[rank] for rank in placement.joining))
-    return Placement(locally_ranked(members), joining=joining)
-
-
-def describe(members: Sequence[Member]) -> str:
-    """Workers per node, such as ``4 workers on a(2), b(2)``."""
-    counts: dict[str, int] = {}
-    for member in members:
-        counts[member.node] = counts.get(member.node, 0) + 1
-    where = ", ".join(f"{node}({count})" for node, count in counts.items())
-    return f"{counted(len(members), 'worker')} on {where}"
-
-
-def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]]:
-    """Node and rank of each member of current generations, by job; looked up once per worker in a turn."""
-    return {
-        job.job_id: frozenset(
-            (member.node, member.rank)
-            for generation in (job.generation, job.outgoing)
-            if generation is not None
-            for member in generation.members
-        )
-        for job in jobs
-        if job.status in ASSIGNED and job.generation is not None
-    }
-
-
-def leftover_workers(
-    report: NodeReport, jobs: Mapping[str, Job], places: Mapping[str, Set[tuple[str, int]]]
-) -> int:
-    """Processes alive on the node that hold their slots until they end, whatever the log says.
-
-    Ranks of current generations are counted by the assignment (``ClusterState.slots_used``) whether their process
-    exists or not; survivors and spares make room where it is needed.
-
-    Args:
-        places: see ``assigned_places``.
-    """
-    return sum(
-        1
-        for fact in report.workers
-        if is_alive(fact) and not _belongs(fact, report, jobs.get(fact.job_id), places)
-    )
-
-
-def possible_workers(
-    report: NodeReport, released: Mapping[str, int], jobs: Mapping[str, Job]
-) -> int:
-    """Processes that the node may have spawned since it reported, for jobs that have released their slots.
-
-    ``released`` says at which log index each of them did. An agent that had not learned of it may have gone ahead
-    with a start that it knew of, unseen by us.
-    """
-    listed = {(fact.run_id, fact.generation, fact.rank) for fact in report.workers}
-    unaware = [jobs[job_id] for job_id, at in released.items() if report.applied_index < at]
-    return sum(
-        1
-        for job in unaware
-        if job.generation is not None
-        for member in job.generation.members
-        if (member.node, member.incarnation) == (report.node, report.incarnation)
-        and (job.run_id, job.generation.number, member.rank) not in listed
-    )
-
-
-def is_alive(fact: WorkerFact) -> bool:
-    """Whether a worker's process still exists, or is about to, as its agent saw it."""
-    if fact.exit_code is not None or fact.phase is WorkerPhase.EXITED:
-        return False
-    never_spawned = fact.pid is None and fact.phase is WorkerPhase.FAILED
-    return not never_spawned
-
-
-def may_go_on(fact: WorkerFact, node: str, job: Job) -> bool:
-    """Whether a process on ``node`` can be a rank of the job's next generation: it is alive and did
-    not cause a failure."""
-    sound = is_alive(fact) and fact.failure is None and fact.outcome is None
-    return sound and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
-
-
-def _belongs(
-    fact: WorkerFact,
-    report: NodeReport,
-    job: Job | None,
-    places: Mapping[str, Set[tuple[str, int]]],
-) -> bool:
-    """Whether a process needs no slot of its own: it is counted already, or gives way by itself."""
-    if job is None or job.run_id != fact.run_id or job.generation is None:
-        return False
-    if fact.generation == 0 and not job.terminal:
-        return True
-    if job.status is JobStatus.RECOVERING:
-        return may_go_on(fact, report.node, job)
-    if job.status not in ASSIGNED:
-        return False
-    if (report.node, fact.rank) in places.get(job.job_id, ()):
-        numbers = {one.number for one in (job.generation, job.outgoing) if one is not None}
-        # A survivor already counts as its next rank, even before its agent has told it.
-        return fact.generation in numbers or may_go_on(fact, report.node, job)
-    return False
-
-
-def _queue_order(request: Request) -> tuple[int, bool, int, str]:
+def _line_order(request: Request) -> tuple[int, bool, int, str]:
     return (-request.priority, not request.recovering, request.submit_index, request.job_id)
 
 
-def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
-    """The survivors that have room where they are, by former rank."""
-    taken: dict[str, int] = {}
-    kept = []
-    for one in sorted(request.survivors, key=lambda one: (one.rank, one.node)):
-        host = usable.get(one.node)
-        if host is not None and taken.get(one.node, 0) < host.free:
-            taken[one.node] = taken.get(one.node, 0) + 1
-            kept.append(one)
-    return tuple(kept[: request.workers])
-
-
-def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
-    """Slots on ``hosts`` other than those of ``kept``."""
-    nodes = [one.node for one in kept]
-    return sum(host.free - nodes.count(host.node) for host in hosts)
-
-
-def _fewest_hosts(
-    wanted: int, least: int, hosts: Sequence[Host], kept: Sequence[Member]
-) -> list[Host]:
-    """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
-    then the emptiest."""
-    used = {one.node for one in kept}
-    chosen: list[Host] = []
-    for host in sorted(hosts, key=lambda one: (one.node not in used, -one.free, one.node)):
-        if wanted > 0 or len(chosen) < least or host.node in used:
-            chosen.append(host)
-            wanted -= _free([host], kept)
-    return chosen
-
-
-def _deal(
-    size: int, hosts: Sequence[Host], kept: Iterable[Member], prepared: Iterable[str]
-) -> dict[str, int]:
-    """How many newcomers each host takes until there are ``size`` ranks; hosts in the order they were dealt to."""
-    ranks: dict[str, int] = {}
-    for one in kept:
-        ranks[one.node] = ranks.get(one.node, 0) + 1
-    missing = size - sum(ranks.values())
-    free = {host.node: host.free - ranks.get(host.node, 0) for host in hosts}
-    dealt: dict[str, int] = {}
-
-    def deal(node: str) -> None:
-        free[node] -= 1
-        dealt[node] = dealt.get(node, 0) + 1
-
-    for node in prepared:
-        if missing > 0 and free.get(node, 0) > 0:
-            deal(node)
-            missing -= 1
-    line = [
-        (ranks.get(host.node, 0) + dealt.get(host.node, 0), -host.free, host.node)
-        for host in hosts
-        if free[host.node] > 0
-    ]
-    heapq.heapify(line)
-    for _ in range(missing):
-        count, order, node = heapq.heappop(line)
-        deal(node)
-        if free[node] > 0:
-            heapq.heappush(line, (count + 1, order, node))
-    return dealt
-
-
-def _numbered(
-    kept: Sequence[Member], counts: Mapping[str, int], hosts: Mapping[str, Host], size: int
-) -> Placement:
-    """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
-    gaps."""
-    placed: dict[int, str] = {}
-    renumbered: list[str] = []
-    for one in kept:
-        if one.rank < size and one.rank not in placed:
-            placed[one.rank] = one.node
-        else:
-            renumbered.append(one.node)
-    newcomers = [node for node, count in counts.items() for _ in range(count)]
-    gaps = [rank for rank in range(size) if rank not in placed]
-    placed |= dict(zip(gaps, [*renumbered, *newcomers], strict=True))
-    incarnations = {one.node: one.incarnation for one in kept}
-    incarnations |= {node: host.incarnation for node, host in hosts.items()}
-    members = locally_ranked(
-        Member(rank, 0, node, incarnations[node]) for rank, node in placed.items()
+def _turn_order(tenant: Tenant, first: Request) -> tuple[bool, bool, float, float, int, str]:
+    """A failure costs a project no slots, and those freed for a job go to that job."""
+    return (
+        not first.recovering,
+        not first.nominated,
+        tenant.load,
+        tenant.debt,
+        first.submit_index,
+        first.project,
     )
-    return Placement(members, joining=tuple(gaps[len(renumbered) :]))
 
 
-def _joined(*parts: str) -> str:
-    return "; ".join(part for part in parts if part)
+class _Pass:
+    """One pass over the queue: what is still free, and what was decided so far."""
+
+    def __init__(
+        self,
+        hosts: Iterable[Host],
+        tenants: Mapping[str, Tenant],
+        lines: Mapping[str, Sequence[Request]],
+        returning_slots: int,
+        unfit: Sequence[str],
+    ) -> None:
+        self.tenants = dict(tenants)
+        self._left = {host.node: host for host in hosts}
+        self._groups = companies(self._left.values())
+        self._total = returning_slots + sum(
+            one.slots for one in self._left.values() if not one.closed
+        )
+        self._most = returning_slots + largest(self._left.values(), self._groups)
+        self._offered = offer(self._left.values())
+        self._absent = absent(unfit)
+        self._shares = fair_shares(self._total, tenants, lines)
+        self._contested = len(lines) > 1
+        self._starting: list[tuple[Request, Placement]] = []
+        self._waiting: dict[str, str] = {}
+        self._heads: dict[str, Head] = {}
+        self._blocked = False
+
+    def serve(self, request: Request) -> None:
+        """Place the next job, or note why it waits."""
+        reason = (
+            self._skipped(request)
+            or self._in_line(request)
+            or self._over_quota(request)
+            or self._place(request)
+        )
+        if reason:
+            self._waiting[request.job_id] = reason
+
+    def finish(self) -> Schedule:
+        """Give the jobs that start their spares, from what all ranks have left."""
+        placements: dict[str, Placement] = {}
+        for request, placed in self._starting:
+            tenant, version = (
+                self.tenants[request.project],
+                self._left[placed.members[0].node].worker_protocol,
+            )
+            alike = in_company(
+                of_version(self._left, version), (one.node for one in placed.members)
+            )
+            wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
+            spares = place_spares(wanted, len(placed.members), alike)
+            self._left = without(self._left, spares)
+            self.tenants[request.project] = tenant.with_spares(len(spares), gpus=request.gpus)
+            placements[request.job_id] = replace(placed, spares=spares)
+        return Schedule(
+            placements=placements,
+            waiting=self._waiting,
+            left=self._left,
+            blocked=self._blocked,
+            heads=self._heads,
+            tenants=self.tenants,
+            shares=self._shares,
+        )
+
+    # Each of these returns why the job waits, or nothing.
+
+    def _skipped(self, request: Request) -> str:
+        tenant = self.tenants[request.project]
+        if tenant.full and not request.recovering:
+            return f"project '{request.project}' stores all that its quota allows; remove jobs or checkpoints, or have the quota raised"
+        if limit := exceeded(tenant.quota, request.usage(request.least)):
+            return (
+                f"it needs more than the quota of project '{request.project}', which is {limit} now"
+            )
+        return ""
+
+    def _in_line(self, request: Request) -> str:
+        head = self._heads.get(request.project)
+        # A job that recovers holds its part of the quota, so the head may be waiting for it to end.
+        if head is None or (head.by_quota and request.recovering):
+            return ""
+        return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
+
+    def _over_quota(self, request: Request) -> str:
+        tenant = self.tenants[request.project]
+        limit = exceeded(tenant.quota, request.usage(request.least), tenant.used)
+        if not limit:
+            return ""
+        if request.least > self._most:
+            return self._too_large(request)
+        self._hold_up(request, by_quota=True)
+        return f"project '{request.project}' has a quota of {limit}, and its other jobs leave too little of that"
+
+    def _place(self, request: Request) -> str:
+        placed = (
+            None
+            if self._blocked
+            else place_alike(self._capped(request), self._left.values(), self._groups)
+        )
+        if placed is None:
+            return self._too_large(request) or self._wait_for_slots(request)
+        self._left = without(self._left, placed.members)
+        self._offered = offer(self._left.values())
+        more = request.usage(len(placed.members))
+        self.tenants[request.project] = self.tenants[request.project].using(more)
+        if not request.held:
+            self._starting.append((request, placed))
+        return request.held
+
+    def _too_large(self, request: Request) -> str:
+        if request.least > self._total:
+            return self._short_of_slots(request, self._absent or remedy(request.least))
+        if request.least > self._most:
+            return self._short_of_slots(
+                request, self._absent, "more than nodes offer that reach each other"
+            )
+        return ""
+
+    def _wait_for_slots(self, request: Request) -> str:
+        if self._hold_up(request).behind:
+            return self._short_of_slots(request, f"ahead of it: {FOREIGN}")
+        versions = shortage(request.least, self._left.values())
+        apart = distance(request.least, self._left.values(), self._groups)
+        return self._short_of_slots(request, self._absent, versions, apart, request.held)
+
+    def _short_of_slots(self, request: Request, *more: str) -> str:
+        return "; ".join(filter(None, (need(request.least, request.workers), self._offered, *more)))
+
+    def _hold_up(self, request: Request, *, by_quota: bool = False) -> Head:
+        """Block the job's line, and the others too if what they leave free can start it."""
+        tenant = self.tenants[request.project]
+        head = self._heads[request.project] = Head(
+            request=request, by_quota=by_quota, behind=self._blocked
+        )
+        waits_for_own = by_quota or tenant.used.slots + request.least > self._total
+        is_due = request.recovering or (request.nominated and tenant.releasing)
+        self._blocked |= is_due or not waits_for_own
+        return head
+
+    def _capped(self, request: Request) -> Request:
+        """An elastic job starts within its quota and, while other projects wait, within its fair share."""
+        tenant = self.tenants[request.project]
+        most = tenant.ranks_allowed(request)
+        if self._contested and not request.recovering:
+            most = min(most, int(self._shares[request.project]) - tenant.used.slots)
+        return replace(request, workers=max(most, request.least), fewest=request.least)

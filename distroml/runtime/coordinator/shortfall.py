@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduler import Host
+    from distroml.runtime.coordinator.placement import Host
 
 MAX_NAMED: Final = 4
 """Nodes that are named; more are counted."""

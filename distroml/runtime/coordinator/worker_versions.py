@@ -24,7 +24,7 @@ from distroml.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
 
 if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduler import Host
+    from distroml.runtime.coordinator.placement import Host
 
 RESERVED: Final = "slots-of-upgraded-nodes"
 """The job id of placeholder workers in a report."""

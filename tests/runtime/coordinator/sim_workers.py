@@ -30,7 +30,7 @@ from distroml.runtime.agent.assignment import Process, duties, next_join
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.runtime.coordinator.facts import Now
-from distroml.runtime.coordinator.scheduler import is_alive
+from distroml.runtime.coordinator.occupancy import is_alive
 from tests.builders import Log
 
 TICK_S = 0.1

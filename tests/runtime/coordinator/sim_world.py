@@ -25,8 +25,8 @@ from distroml.runtime.coordinator.facts import (
 from distroml.runtime.coordinator.failure_detector import Listening, NodeObservation, assess
 from distroml.runtime.coordinator.hang import HangSettings
 from distroml.runtime.coordinator.look_ahead import with_next_generations
+from distroml.runtime.coordinator.occupancy import may_go_on
 from distroml.runtime.coordinator.reconciler import Decision, WriteManifest, reconcile
-from distroml.runtime.coordinator.scheduler import may_go_on
 from tests.builders import drain, node, submit
 from tests.runtime.coordinator.sim_workers import Fleet, SimNode
 

@@ -6,7 +6,8 @@ import pytest
 
 from distroml.reports import ALL_NODES, Reach
 from distroml.runtime.coordinator.company import companies, in_company
-from distroml.runtime.coordinator.scheduler import Host, Request, describe, schedule
+from distroml.runtime.coordinator.placement import Host, Request, describe
+from distroml.runtime.coordinator.scheduler import schedule
 from distroml.spec import Resources
 from tests.runtime.coordinator.scenes import Scene, reasons
 

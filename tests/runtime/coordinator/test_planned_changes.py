@@ -14,7 +14,7 @@ from distroml.runtime.coordinator import resizing
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
 from distroml.runtime.coordinator.facts import Now
 from distroml.runtime.coordinator.look_ahead import with_next_generations
-from distroml.runtime.coordinator.scheduler import Host
+from distroml.runtime.coordinator.placement import Host
 from distroml.runtime.coordinator.worker_versions import of_version
 from distroml.spec import JobSpec, Resources
 from tests.builders import form, members, node

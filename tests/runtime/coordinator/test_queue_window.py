@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from distroml.commands import CancelJob
 from distroml.consensus.state import ClusterState
 from distroml.model import JobStatus
+from distroml.runtime.coordinator.placement import Host, Request
 from distroml.runtime.coordinator.queue_window import present_part, queue_window
-from distroml.runtime.coordinator.scheduler import Host, Request, Schedule, schedule
+from distroml.runtime.coordinator.scheduler import Schedule, schedule
 from tests.builders import Log, form, members, node, submit
 
 SLOTS = 4

@@ -11,16 +11,13 @@ from hypothesis import strategies as st
 from distroml import commands as c
 from distroml.model import Job, Member
 from distroml.reports import NodeReport, WorkerFact, WorkerPhase
-from distroml.runtime.coordinator.scheduler import (
-    Host,
-    Request,
+from distroml.runtime.coordinator.occupancy import (
     assigned_places,
-    describe,
     leftover_workers,
-    place,
     possible_workers,
-    schedule,
 )
+from distroml.runtime.coordinator.placement import Host, Request, describe, place
+from distroml.runtime.coordinator.scheduler import schedule
 from tests.builders import Log, form, members, node, running, submit
 
 

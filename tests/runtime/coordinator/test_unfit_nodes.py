@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.model import FailureKind, JobStatus
-from distroml.runtime.coordinator.scheduler import leftover_workers
+from distroml.runtime.coordinator.occupancy import leftover_workers
 from distroml.runtime.coordinator.worker_versions import for_others, unreserved
 from tests.runtime.coordinator.scenes import Scene, only, reasons, why_waiting
 

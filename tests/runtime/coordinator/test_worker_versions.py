@@ -11,7 +11,8 @@ from distroml.model import NodeStatus
 from distroml.reports import NodeReport
 from distroml.runtime.coordinator.decisions import WriteManifest
 from distroml.runtime.coordinator.observations import Observations
-from distroml.runtime.coordinator.scheduler import Host, Request, describe, schedule
+from distroml.runtime.coordinator.placement import Host, Request, describe
+from distroml.runtime.coordinator.scheduler import schedule
 from distroml.runtime.coordinator.worker_versions import (
     for_others,
     must_reserve,

@@ -1,0 +1,220 @@
+"""Which running jobs make room for one that waits, where their project's policy says so.
+
+Pure; used by ``reconciler`` once the queue was served. Jobs are preempted only if that lets the waiter start.
+Nothing goes back and forth: priorities give way only to higher ones, a project reclaims only up to its fair
+share and only from those above theirs, and the freed slots are kept for the waiter (``Request.nominated``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from fractions import Fraction
+from itertools import islice
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.commands.pausing import PreemptRun
+from distroml.consensus.usage import Usage, exceeded, usage_of
+from distroml.model import ADMITTED, ASSIGNED, Job, Preemption
+from distroml.projects import Project
+from distroml.runtime.coordinator.company import companies
+from distroml.runtime.coordinator.decisions import Decision, Turn
+from distroml.runtime.coordinator.facts import admitted_s
+from distroml.runtime.coordinator.placement import Host
+from distroml.runtime.coordinator.scheduler import FOREIGN, Head, Schedule
+from distroml.runtime.coordinator.worker_versions import by_version
+
+MAX_ATTEMPTS: Final = 16
+"""Searches for victims in one turn; each may look at all running jobs."""
+
+
+class _Gap(Struct, frozen=True, kw_only=True):
+    """What keeps a job from starting on one set of nodes."""
+
+    nodes: Set[str]
+    slots: int
+    wanted: Usage
+    project: Project
+    used: Usage
+
+    @property
+    def is_closed(self) -> bool:
+        return self.slots <= 0 and not exceeded(self.project.quota, self.wanted, self.used)
+
+    def slots_of(self, job: Job) -> int:
+        members = job.generation.members if job.generation else ()
+        return sum(member.node in self.nodes for member in members)
+
+    def without(self, job: Job) -> _Gap:
+        """What is left of it once ``job`` has gone."""
+        return replace(
+            self, slots=self.slots - self.slots_of(job), used=self.used - self._quota_of(job)
+        )
+
+    def with_back(self, job: Job) -> _Gap:
+        return replace(
+            self, slots=self.slots + self.slots_of(job), used=self.used + self._quota_of(job)
+        )
+
+    def _quota_of(self, job: Job) -> Usage:
+        return usage_of(job) if job.project == self.project.name else Usage()
+
+
+def preempt(turn: Turn) -> dict[str, list[Decision]]:
+    """The decision about each victim, for the first waiting job that victims would let start."""
+    plan = turn.schedule
+    if not plan.heads or not any(one.project.preemption.enabled for one in plan.tenants.values()):
+        return {}
+    for head, candidates, excess in islice(_attempts(turn), MAX_ATTEMPTS):
+        choices = (_victims(gap, candidates, excess) for gap in _gaps(turn, head))
+        if victims := min((one for one in choices if one is not None), key=len, default=None):
+            waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
+            return {job.job_id: [_decision(job, waiter)] for job in victims}
+    return {}
+
+
+def _attempts(turn: Turn) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
+    """Waiting jobs, each with the jobs that it may preempt and by how much other projects are above their shares."""
+    plan = turn.schedule
+    exposed: defaultdict[str, list[Job]] = defaultdict(list)
+    for job in turn.active:
+        if _is_exposed(turn, job):
+            exposed[job.project].append(job)
+    excess = {
+        name: one.used.slots - plan.shares[name]
+        for name, one in plan.tenants.items()
+        if one.project.preemption.over_share and one.used.slots > plan.shares[name]
+    }
+    borrowing = [job for name in excess for job in exposed[name]]
+    leaving = {job.job_id for job in turn.active if _is_leaving(job)}
+    for project, head in plan.heads.items():
+        if head.request.job_id in leaving or (head.behind and head.request.nominated):
+            continue
+        if borrowing and _is_within_share(plan, head):
+            yield head, borrowing, excess
+        lower = [job for job in exposed[project] if job.spec.priority < head.request.priority]
+        if lower and plan.tenants[project].project.preemption.by_priority:
+            yield head, lower, {}
+
+
+def _is_exposed(turn: Turn, job: Job) -> bool:
+    policy = turn.schedule.tenants[job.project].project.preemption
+    if (
+        job.status not in ASSIGNED
+        or _is_leaving(job)
+        or (policy.may_opt_out and not job.spec.preemptible)
+    ):
+        return False
+    return admitted_s(job, turn.facts, turn.now) >= policy.min_run_s
+
+
+def _is_leaving(job: Job) -> bool:
+    return job.status in ADMITTED and (job.is_to_end or job.is_to_release)
+
+
+def _is_within_share(plan: Schedule, head: Head) -> bool:
+    request = head.request
+    then = plan.tenants[request.project].used + request.usage(request.least)
+    return not head.by_quota and then.slots <= plan.shares[request.project]
+
+
+def _gaps(turn: Turn, head: Head) -> Iterator[_Gap]:
+    """What the job lacks on each set of nodes that it could run on, once those have gone that are leaving anyway."""
+    request, plan = head.request, turn.schedule
+    leaving = (job for job in turn.active if job.project == request.project and _is_leaving(job))
+    tenant = plan.tenants[request.project]
+    used = tenant.used - sum(map(usage_of, leaving), Usage())
+    taken = _taken(turn)
+    for hosts in _pools(turn.survey.hosts):
+        free = 0 if head.behind else sum(max(0, host.slots - taken[host.node]) for host in hosts)
+        nodes = {host.node for host in hosts}
+        yield _Gap(
+            nodes=nodes,
+            slots=request.least - free,
+            wanted=request.usage(request.least),
+            project=tenant.project,
+            used=used,
+        )
+
+
+def _taken(turn: Turn) -> Counter[str]:
+    """Slots that stay occupied, by node. Processes that have yet to exit are no reason for another victim."""
+    gangs = [one.members for one in turn.schedule.placements.values()]
+    gangs += (
+        job.generation.members
+        for job in turn.active
+        if job.generation and job.status in ASSIGNED and not _is_leaving(job)
+    )
+    return Counter(member.node for members in gangs for member in members)
+
+
+def _pools(hosts: Sequence[Host]) -> Iterator[list[Host]]:
+    """The sets of nodes on which one gang can run."""
+    groups = companies(hosts)
+    for alike in by_version(host for host in hosts if not host.closed).values():
+        for group in groups:
+            yield [host for host in alike if host.node in group]
+
+
+def _victims(
+    gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
+) -> list[Job] | None:
+    """As few jobs as close the gap, of which none could be spared; None if they cannot close it.
+
+    The largest go first. The last one is the one that is missed least among those that suffice.
+    """
+    left = sorted(
+        candidates, key=lambda job: (gap.slots_of(job), -job.spec.priority, job.submit_index)
+    )
+    chosen: list[Job] = []
+    rest, above = gap, dict(excess)
+
+    def may_go(job: Job) -> bool:
+        return job.project not in above or above[job.project] > 0
+
+    while not rest.is_closed:
+        if not left:
+            return None
+        if not may_go(job := left.pop()):
+            continue
+        if rest.without(job).is_closed:
+            enough = (one for one in (*left, job) if may_go(one) and rest.without(one).is_closed)
+            job = min(enough, key=lambda one: _worth(one, above))
+        chosen.append(job)
+        rest = rest.without(job)
+        if job.project in above:
+            above[job.project] -= usage_of(job).slots
+    return _needed(rest, chosen)
+
+
+def _worth(job: Job, excess: Mapping[str, Fraction]) -> tuple[Fraction, str, int, int, int]:
+    """The project furthest above its share gives way, and in it the lowest, smallest and newest job."""
+    above = excess.get(job.project, Fraction())
+    return (-above, job.project, job.spec.priority, usage_of(job).slots, -job.submit_index)
+
+
+def _needed(closed: _Gap, chosen: Iterable[Job]) -> list[Job]:
+    """Without the jobs that can stay after all, such as a large one that has none of the GPUs that were lacking."""
+    needed = []
+    for job in chosen:
+        if closed.with_back(job).is_closed:
+            closed = closed.with_back(job)
+        else:
+            needed.append(job)
+    return needed
+
+
+def _decision(victim: Job, waiter: Job) -> Decision:
+    reason = f"preempted by {waiter.job_id}, which has a higher priority"
+    if waiter.project != victim.project:
+        reason = (
+            f"preempted by {FOREIGN}, since project '{victim.project}' had more than its fair share"
+        )
+    preemption = Preemption(reason=reason, waiter=(waiter.job_id, waiter.generation_number))
+    command = PreemptRun(
+        job_id=victim.job_id, generation=victim.generation_number, preemption=preemption
+    )
+    return Decision(action=command, reason=reason)
