@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
 from distroml.consensus.handlers.admission import find_project
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
+from distroml.consensus.handlers.webhooks import without_webhooks_of
 from distroml.consensus.state import ClusterState
 from distroml.projects import DEFAULT_PROJECT, MAX_PROJECTS, Project, patched
 
@@ -45,9 +46,20 @@ def _remove_project(state: ClusterState, context: Context, command: RemoveProjec
             "conflict",
             f"Project '{name}' still has jobs ({jobs}, finished ones included); remove them first.",
         )
-    projects = {key: one for key, one in state.projects.items() if key != name}
-    debts = {key: one for key, one in state.start_debts.items() if key != name}
-    return Change(replace(state, projects=projects, start_debts=debts))
+    if name in state.worker_groups:
+        raise Refused(
+            "conflict",
+            f"Project '{name}' still has groups of workers; 'distroml workers rm' removes them.",
+        )
+    # A later project of the same name must inherit nothing.
+    state = replace(
+        without_webhooks_of(state, name),
+        projects={key: one for key, one in state.projects.items() if key != name},
+        start_debts={key: one for key, one in state.start_debts.items() if key != name},
+        accounts=state.accounts.without_project(name, context.at),
+        audit=state.audit.without_project(name),
+    )
+    return Change(state)
 
 
 HANDLERS: Final[Handlers] = {

@@ -1,0 +1,157 @@
+"""Projects: members look at theirs; administrators of the cluster make, change and remove them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from distroml.accounts import Role
+from distroml.commands import Outcome
+from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.consensus.state import ClusterState
+from distroml.errors import InvalidSpec, NotBuilt, NotFound
+from distroml.http import limits
+from distroml.http.limits import Query, Read
+from distroml.http.project_views import ProjectList, ProjectView, project_view
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.writes import body_as, proposed, replayed, write_fields
+from distroml.model import Job
+from distroml.projects import DEFAULT_PROJECT, NewProject, Project, ProjectPatch, patched
+from distroml.store_urls import parse_store
+
+
+async def list_projects(call: Call, query: Read) -> web.StreamResponse:
+    """The caller's projects with their quotas and what they use."""
+    state = call.services.state()
+    names = sorted(
+        name for name in {DEFAULT_PROJECT, *state.projects} if call.caller.may(Role.READ, name)
+    )
+    return json_response(ProjectList(await _views(state, names)))
+
+
+async def get_project(call: Call, query: Read) -> web.StreamResponse:
+    """One project."""
+    return await _project_response(call, _named(call))
+
+
+async def create_project(call: Call, query: Query) -> web.StreamResponse:
+    """Make a project. Tokens with a role in it make its members."""
+    new = await body_as(call, NewProject)
+    _check_stores(new)
+    command = CreateProject(**write_fields(call, new), project=patched(Project(name=new.name), new))
+    response = await _project_response(call, new.name, await proposed(call, command))
+    response.set_status(201)
+    response.headers["Location"] = f"/api/projects/{new.name}"
+    return response
+
+
+async def change_project(call: Call, query: Query) -> web.StreamResponse:
+    """Change the settings that the body names; null lifts a limit."""
+    patch = await body_as(call, ProjectPatch)
+    _check_stores(patch)
+    command = ChangeProject(**write_fields(call, patch), project=_named(call), patch=patch)
+    return await _project_response(call, command.project, await proposed(call, command))
+
+
+async def remove_project(call: Call, query: Query) -> web.StreamResponse:
+    """Remove a project that has no jobs. Tokens lose their roles in it."""
+    await limits.read_nothing(call.request, call.settings)
+    outcome = await proposed(call, RemoveProject(**write_fields(call), project=_named(call)))
+    return web.Response(status=204, headers=replayed(outcome))
+
+
+def _named(call: Call) -> str:
+    return call.request.match_info["project"]
+
+
+def _check_stores(patch: ProjectPatch) -> None:
+    for number, url in enumerate(patch.stores or ()):
+        parse_store(url, f"stores[{number}]")
+
+
+async def _project_response(call: Call, name: str, outcome: Outcome | None = None) -> web.Response:
+    [view] = await _views(call.services.state(), [project_of(call, Role.READ, name)])
+    response = json_response(view)
+    response.headers.update(replayed(outcome))
+    return response
+
+
+async def _views(state: ClusterState, names: Iterable[str]) -> list[ProjectView]:
+    jobs: dict[str, list[Job]] = {name: [] for name in names}
+    for job in state.jobs.values():
+        if job.project in jobs:
+            jobs[job.project].append(job)
+    views = []
+    for project in filter(None, map(state.project, jobs)):
+        await asyncio.sleep(0)  # a project may have thousands of jobs
+        views.append(project_view(project, jobs[project.name]))
+    return views
+
+
+_PROJECT = Answer(200, "The project", ProjectView)
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/projects",
+        name="listProjects",
+        summary="List your projects, with quotas and usage",
+        tag="projects",
+        access=Access.READ,
+        handler=list_projects,
+        query=Read,
+        answers=(Answer(200, "The projects", ProjectList),),
+    ),
+    Route(
+        method="POST",
+        path="/api/projects",
+        name="createProject",
+        summary="Make a project",
+        tag="projects",
+        access=Access.CLUSTER_ADMIN,
+        handler=create_project,
+        body=NewProject,
+        write=True,
+        answers=(Answer(201, "The new project", ProjectView, headers=("Location",)),),
+        errors=(InvalidSpec, NotBuilt, NotFound),
+    ),
+    Route(
+        method="GET",
+        path="/api/projects/{project}",
+        name="getProject",
+        summary="Look at a project",
+        tag="projects",
+        access=Access.READ,
+        handler=get_project,
+        query=Read,
+        answers=(_PROJECT,),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="PATCH",
+        path="/api/projects/{project}",
+        name="changeProject",
+        summary="Change a project's quota, weight or policy",
+        tag="projects",
+        access=Access.CLUSTER_ADMIN,
+        handler=change_project,
+        body=ProjectPatch,
+        write=True,
+        answers=(_PROJECT,),
+        errors=(InvalidSpec, NotBuilt, NotFound),
+    ),
+    Route(
+        method="DELETE",
+        path="/api/projects/{project}",
+        name="removeProject",
+        summary="Remove a project that has no jobs",
+        tag="projects",
+        access=Access.CLUSTER_ADMIN,
+        handler=remove_project,
+        write=True,
+        answers=(Answer(204, "The project is removed"),),
+        errors=(NotBuilt, NotFound),
+    ),
+)
