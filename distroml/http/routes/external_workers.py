@@ -1,6 +1,7 @@
 """What a worker that others have started asks for. Every request may be repeated, at any node.
 
-None counts against ``requests_max``: waiting workers must not keep other clients out, nor other clients a heartbeat.
+None counts against ``requests_max`` or a rate limit: waiting workers must not keep other clients out, and a refused
+heartbeat would kill a living worker.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from distroml.http.routes.worker_groups import (
     refusals_as_errors,
 )
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.throttling import Share
 from distroml.http.writes import body_as, proposed
 from distroml.runtime.worker_groups.expiry import Heartbeat
 from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup, WorkerStatus
@@ -134,16 +136,16 @@ async def _arrive_and_wait(
         group = _group(call, command.project)
         return record(group, command) is not group
 
-    with call.services.groups.gate.enter():
-        news = False
-        with contextlib.suppress(Refused):  # this node may be behind
-            news = is_news()
-        if not news:
-            await call.services.read_barrier(CONFIRM_TIMEOUT_S)
-        if is_news():
-            await _propose(call, command)
-        group = _group(call, command.project)
-        if not is_news() and not view(group).done:
+    news = False
+    with contextlib.suppress(Refused):  # this node may be behind
+        news = is_news()
+    if not news:
+        await call.services.read_barrier(CONFIRM_TIMEOUT_S)
+    if is_news():
+        await _propose(call, command)
+    group = _group(call, command.project)
+    if not is_news() and not view(group).done:
+        with Share(call.services.groups.gate, call.caller.subject):
             await call.services.groups.wait(group, call.closing, wait_s)
     if call.closing.is_set():
         raise call.closing.refusal or Unavailable("This node is stopping; ask another one.")
@@ -208,6 +210,7 @@ def _route(
         errors=(WorkerFenced, WorkerLost, QuotaExceeded, TooManyRequests),
         proposes=True,
         gated=False,
+        rate_limited=False,
     )
 
 
