@@ -101,7 +101,7 @@ def test_every_command_of_a_group_is_described_and_no_other(app: App) -> None:
 
 
 def test_every_route_is_described_and_no_other() -> None:
-    described = re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", _table(API, "request"))
+    described = re.findall(r"`(GET|POST|PUT|PATCH|DELETE) (/[^`?]*)`", _table(API, "request"))
     served = {(route.method, route.path.replace("{job_id}", "{id}")) for route in ROUTES}
     assert set(described) == served
 

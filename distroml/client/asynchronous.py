@@ -21,6 +21,7 @@ import msgspec
 from distroml import levels
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.base import Calls, job_path, new_key
+from distroml.client.calls.experiments import ExperimentCalls, TagsLike, choosing
 from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.code.package import Package, pack
@@ -43,7 +44,7 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
-class AsyncClient(AccountCalls, SignInCalls, WebhookCalls, Calls):
+class AsyncClient(ExperimentCalls, AccountCalls, SignInCalls, WebhookCalls, Calls):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:
@@ -118,11 +119,14 @@ class AsyncClient(AccountCalls, SignInCalls, WebhookCalls, Calls):
         *,
         status: str | None = None,
         name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
     ) -> Json:
         """One page of jobs: ``{"jobs": [...], "next_cursor": ...}``."""
-        params = {"status": status, "name": name, "limit": limit, "cursor": cursor}
+        params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
         return await self._transport.call("GET", "/api/jobs", params=params)
 
     async def job(self, job_id: str) -> Json:
@@ -338,6 +342,10 @@ class AsyncClient(AccountCalls, SignInCalls, WebhookCalls, Calls):
             Unavailable: no node could be reached for ``timeout_s``.
         """
         return self._transport.stream(job_path(job_id), cursor, types)
+
+    def stream_logs(self, job_id: str, cursor: str | None = None) -> AsyncGenerator[Json, None]:
+        """As ``stream``, with only the events ``log`` and ``end``."""
+        return self._transport.stream(job_path(job_id, "logs"), cursor, ())
 
     # -- the cluster
 

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from distroml.client.asynchronous import LONG_TIMEOUT_S, SAVE_TIMEOUT_S, AsyncClient, Json
 from distroml.client.calls.accounts import BlockingAccountCalls
+from distroml.client.calls.experiments import BlockingExperimentCalls, TagsLike
 from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.code.package import Package
@@ -24,7 +25,9 @@ _T = TypeVar("_T")
 CLOSE_TIMEOUT_S = 5.0
 
 
-class Client(BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls):
+class Client(
+    BlockingExperimentCalls, BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls
+):
     """The synchronous wrapper of ``AsyncClient``: the same methods, run in a loop thread of its
     own.
 
@@ -82,11 +85,24 @@ class Client(BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls):
         *,
         status: str | None = None,
         name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
     ) -> Json:
         """See ``AsyncClient.jobs``."""
-        return self._run(self._client.jobs(status=status, name=name, limit=limit, cursor=cursor))
+        return self._run(
+            self._client.jobs(
+                status=status,
+                name=name,
+                project=project,
+                group=group,
+                tags=tags,
+                limit=limit,
+                cursor=cursor,
+            )
+        )
 
     def job(self, job_id: str) -> Json:
         """See ``AsyncClient.job``."""
@@ -199,7 +215,13 @@ class Client(BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls):
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
     ) -> Iterator[Json]:
         """See ``AsyncClient.stream``."""
-        events = self._client.stream(job_id, cursor, types=types)
+        return self._each(self._client.stream(job_id, cursor, types=types))
+
+    def stream_logs(self, job_id: str, cursor: str | None = None) -> Iterator[Json]:
+        """See ``AsyncClient.stream_logs``."""
+        return self._each(self._client.stream_logs(job_id, cursor))
+
+    def _each(self, events: AsyncGenerator[Json, None]) -> Iterator[Json]:
         try:
             while (event := self._run(_next(events))) is not None:
                 yield event

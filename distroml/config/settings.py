@@ -18,6 +18,7 @@ OTHER_VARIABLES = frozenset(
     {
         "DISTROML_CONFIG",
         "DISTROML_URL",
+        "DISTROML_PROJECT",
         "DISTROML_TOKEN",
         "DISTROML_TOKEN_FILE",
         "DISTROML_CA_FILE",

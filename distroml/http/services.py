@@ -136,6 +136,12 @@ class History(Protocol):
     async def metric_series(
         self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
     ) -> Series: ...
+    async def metric_extreme(
+        self, job_id: str, name: str, *, highest: bool
+    ) -> tuple[int, float] | None:
+        """Step and value of the lowest or highest finite point."""
+        ...
+
     def newest_known(self, job_id: str) -> Newest:
         """What rank 0 reported last; from memory, empty where nothing is known."""
         ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
@@ -102,6 +103,13 @@ class MemoryHistory:
         return Series(
             steps=tuple(s for s, _ in kept), values=tuple(v for _, v in kept), total=len(points)
         )
+
+    async def metric_extreme(
+        self, job_id: str, name: str, *, highest: bool
+    ) -> tuple[int, float] | None:
+        points = [(p.step, p.values.get(name, math.nan)) for p in self._points(job_id)]
+        finite = [point for point in points if math.isfinite(point[1])]
+        return (max if highest else min)(finite, key=lambda point: point[1], default=None)
 
     def newest_known(self, job_id: str) -> Newest:
         points = self._points(job_id)
