@@ -72,6 +72,8 @@ _COMMANDS = {
     "files:files": "List or fetch the files that a script has written.",
     "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
     "incidents:incidents": "List a job's failures and recoveries.",
+    "pausing:pause": "Save a job's state and free its slots.",
+    "pausing:resume": "Let a paused job go on.",
     "jobs:stop": "End an active job after a final checkpoint.",
     "jobs:cancel": "End an active job now.",
     "jobs:rm": "Forget a finished job.",
@@ -81,6 +83,7 @@ _COMMANDS = {
     "experiments:experiments": "Search runs by metrics, parameters and tags.",
     "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
     "experiments:compare": "Show runs side by side.",
+    "projects:project": "List, show, create, change and remove projects with their quotas.",
     "cluster:nodes": "List the nodes and what each offers.",
     "cluster:cluster": "Show the leader, the nodes and how much is in use.",
     "cluster:leader": "Show the leader, or hand leadership to another node.",
@@ -95,7 +98,13 @@ _COMMANDS = {
     "certs:certs": "Make and show a cluster's certificates and keys.",
 }
 _WITH_COMMANDS = frozenset(
-    {"accounts:token", "checkpoints:checkpoint", "webhooks:webhook", "certs:certs"}
+    {
+        "accounts:token",
+        "checkpoints:checkpoint",
+        "projects:project",
+        "webhooks:webhook",
+        "certs:certs",
+    }
 )
 """Commands with subcommands: the library lets only their own module set more than name and help."""
 for _place, (_target, _help) in enumerate(_COMMANDS.items()):

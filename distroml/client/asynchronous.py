@@ -22,6 +22,8 @@ from distroml import levels
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.base import Calls, job_path, new_key
 from distroml.client.calls.experiments import ExperimentCalls, TagsLike, choosing
+from distroml.client.calls.pausing import PausingCalls
+from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.code.package import Package, pack
@@ -44,7 +46,9 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
-class AsyncClient(ExperimentCalls, AccountCalls, SignInCalls, WebhookCalls, Calls):
+class AsyncClient(
+    PausingCalls, ProjectCalls, ExperimentCalls, AccountCalls, SignInCalls, WebhookCalls, Calls
+):
     """Talks to a cluster through whichever of ``urls`` answers.
 
     Args:

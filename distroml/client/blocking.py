@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 from distroml.client.asynchronous import LONG_TIMEOUT_S, SAVE_TIMEOUT_S, AsyncClient, Json
 from distroml.client.calls.accounts import BlockingAccountCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls, TagsLike
+from distroml.client.calls.pausing import BlockingPausingCalls
+from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.code.package import Package
@@ -26,7 +28,12 @@ CLOSE_TIMEOUT_S = 5.0
 
 
 class Client(
-    BlockingExperimentCalls, BlockingAccountCalls, BlockingSignInCalls, BlockingWebhookCalls
+    BlockingPausingCalls,
+    BlockingProjectCalls,
+    BlockingExperimentCalls,
+    BlockingAccountCalls,
+    BlockingSignInCalls,
+    BlockingWebhookCalls,
 ):
     """The synchronous wrapper of ``AsyncClient``: the same methods, run in a loop thread of its
     own.

@@ -15,6 +15,8 @@ from distroml.http.routes import (
     jobs,
     legacy,
     ops,
+    pausing,
+    projects,
     session,
     sign_in,
     summaries,
@@ -26,6 +28,7 @@ from distroml.http.table import Route
 
 ROUTES: tuple[Route, ...] = (
     *jobs.ROUTES,
+    *pausing.ROUTES,
     *job_records.ROUTES,
     *summaries.ROUTES,
     *housekeeping.ROUTES,
@@ -34,6 +37,7 @@ ROUTES: tuple[Route, ...] = (
     *code.ROUTES,
     *files.ROUTES,
     *webhooks.ROUTES,
+    *projects.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
     *sign_in.ROUTES,
