@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from distroml.client.python.job import JobFailed as JobFailed
     from distroml.client.python.submitting import submit as submit
     from distroml.client.python.sweeps import sweep as sweep
+    from distroml.errors import WorkerFenced as WorkerFenced
+    from distroml.errors import WorkerLost as WorkerLost
+    from distroml.external.orchestrator import TrainingOrchestrator as TrainingOrchestrator
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
     from distroml.runtime.elastic.run import elastic as elastic
     from distroml.runtime.script.telling import log as log
@@ -37,6 +40,9 @@ _LAZY = {
     "JobFailed": "distroml.client.python.job",
     "StateBlob": "distroml.runtime.training.state.train_state",
     "TrainState": "distroml.runtime.training.state.train_state",
+    "TrainingOrchestrator": "distroml.external.orchestrator",
+    "WorkerFenced": "distroml.errors",
+    "WorkerLost": "distroml.errors",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
@@ -53,6 +59,9 @@ __all__ = [
     "JobSpec",
     "StateBlob",
     "TrainState",
+    "TrainingOrchestrator",
+    "WorkerFenced",
+    "WorkerLost",
     "__version__",
     "elastic",
     "log",

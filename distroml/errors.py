@@ -18,6 +18,8 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     ├── NotFound              404
     ├── MethodNotAllowed      405
     ├── Conflict              409  the state of the job does not allow it
+    │   ├── WorkerLost        409  a worker of an external group died, left or was restarted
+    │   └── WorkerFenced      409  another process has taken this worker's rank
     ├── TooManyRequests       429
     ├── ConfigError                a setting of a node is wrong (exit 2, never over HTTP)
     ├── Unavailable           503  no leader, or the quorum is gone: nothing was done, try again
@@ -143,6 +145,18 @@ class Conflict(DistroMLError):
     """The current state does not allow the operation."""
 
     slug, title, status, exit_code = "conflict", "Conflict", 409, 4
+
+
+class WorkerLost(Conflict):
+    """A worker of the group died, left or was restarted; register again and resume from the newest checkpoint."""
+
+    slug, title = "worker-lost", "Worker lost"
+
+
+class WorkerFenced(Conflict):
+    """Another process has registered for this worker's rank; this one has to end."""
+
+    slug, title = "worker-fenced", "Worker fenced"
 
 
 class TooManyRequests(DistroMLError):

@@ -84,6 +84,7 @@ _COMMANDS = {
     "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
     "experiments:compare": "Show runs side by side.",
     "projects:project": "List, show, create, change and remove projects with their quotas.",
+    "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",
     "cluster:nodes": "List the nodes and what each offers.",
     "cluster:cluster": "Show the leader, the nodes and how much is in use.",
     "cluster:leader": "Show the leader, or hand leadership to another node.",
@@ -101,6 +102,7 @@ _WITH_COMMANDS = frozenset(
     {
         "accounts:token",
         "checkpoints:checkpoint",
+        "workers:workers",
         "projects:project",
         "webhooks:webhook",
         "certs:certs",

@@ -26,6 +26,7 @@ from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.webhooks import WebhookCalls
+from distroml.client.calls.worker_groups import WorkerGroupCalls
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
 from distroml.client.target import find_target
@@ -47,7 +48,14 @@ _TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
 class AsyncClient(
-    PausingCalls, ProjectCalls, ExperimentCalls, AccountCalls, SignInCalls, WebhookCalls, Calls
+    WorkerGroupCalls,
+    PausingCalls,
+    ProjectCalls,
+    ExperimentCalls,
+    AccountCalls,
+    SignInCalls,
+    WebhookCalls,
+    Calls,
 ):
     """Talks to a cluster through whichever of ``urls`` answers.
 

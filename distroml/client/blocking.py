@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,6 +17,7 @@ from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
+from distroml.client.calls.worker_groups import BlockingWorkerGroupCalls
 from distroml.client.code.package import Package
 from distroml.client.transport import DEFAULT_TIMEOUT_S
 from distroml.spec import JobSpec
@@ -28,6 +30,7 @@ CLOSE_TIMEOUT_S = 5.0
 
 
 class Client(
+    BlockingWorkerGroupCalls,
     BlockingPausingCalls,
     BlockingProjectCalls,
     BlockingExperimentCalls,
@@ -289,6 +292,11 @@ class Client(
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
         await self._client.close()
+
+
+def start_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> Future[_T]:
+    """Begin async code with the ``AsyncClient`` behind ``client``, in the client's thread."""
+    return asyncio.run_coroutine_threadsafe(work(client._client), client._loop)
 
 
 def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> _T:

@@ -50,6 +50,7 @@ from distroml.commands.jobs import (
 from distroml.commands.pausing import PausingCommand
 from distroml.commands.projects import ProjectCommand
 from distroml.commands.webhooks import WebhookCommand
+from distroml.commands.worker_groups import WorkerGroupCommand
 
 __all__ = [
     "MAX_ENTRY_BYTES",
@@ -104,6 +105,7 @@ AnyCommand = (
     | PausingCommand
     | WebhookCommand
     | HousekeepingCommand
+    | WorkerGroupCommand
 )
 
 

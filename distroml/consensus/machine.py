@@ -28,6 +28,7 @@ from distroml.consensus.handlers import (
     pausing,
     projects,
     webhooks,
+    worker_groups,
 )
 from distroml.consensus.handlers.auditing import audited
 from distroml.consensus.handlers.change import Context, Handlers, Refused
@@ -147,6 +148,7 @@ _HANDLERS: Final[Handlers] = {
     **generations.HANDLERS,
     **checkpoints.HANDLERS,
     **folders.HANDLERS,
+    **worker_groups.HANDLERS,
     **projects.HANDLERS,
     **pausing.HANDLERS,
     **webhooks.HANDLERS,

@@ -21,6 +21,7 @@ from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
 from distroml.projects import DEFAULT_PROJECT, Project
 from distroml.webhooks import Notifications
+from distroml.worker_groups import WorkerGroups
 
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
@@ -76,6 +77,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     start_debts: dict[str, float] = {}
     """By project: slots per weight that it was given lately. Among equal shares the lowest debt starts first."""
     notifications: Notifications = Notifications()
+    worker_groups: WorkerGroups = {}
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

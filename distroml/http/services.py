@@ -18,6 +18,7 @@ from msgspec import Struct
 from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.http.auth.authenticator import Authenticator
+from distroml.http.group_waits import GroupWaits
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.tally import Tally
@@ -227,6 +228,8 @@ class Services(Protocol):
     def job_files(self) -> JobFiles: ...
     @property
     def tally(self) -> Tally: ...
+    @property
+    def groups(self) -> GroupWaits: ...
     @property
     def authenticator(self) -> Authenticator: ...
     def state(self) -> ClusterState:

@@ -66,6 +66,7 @@ from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
+from distroml.runtime.worker_groups.heartbeats import Heartbeats
 
 CONFIRM_TIMEOUT_S = 5.0
 """How long the garbage collector waits to learn that this node's state is up to date."""
@@ -260,6 +261,9 @@ class Node:
             propose=self.proposer.propose,
             clock=clock.now,
         )
+        self.heartbeats = Heartbeats(
+            self.raft, self.links, lambda: self.replica.state, self.proposer.propose
+        )
         self.comparison = Comparison()
         self._digesting: asyncio.Task[None] | None = None
         self.stopping = False
@@ -284,6 +288,7 @@ class Node:
                 blobs=self.blobs,
                 reporter=self.reporter,
                 barriers=self.barriers,
+                heartbeats=self.heartbeats,
                 comparison=self.comparison,
                 notifier=self.notifier,
             )
@@ -378,6 +383,8 @@ class Node:
         stack.push_async_callback(self.notifier.stop)
         converge = asyncio.create_task(self._converge(), name="converge")
         stack.callback(converge.cancel)
+        heartbeats = asyncio.create_task(self.heartbeats.run(), name="heartbeats")
+        stack.callback(heartbeats.cancel)
         accounts = asyncio.create_task(self.accounts.run(), name="accounts")
         stack.callback(accounts.cancel)
         _log.info(
@@ -391,6 +398,7 @@ class Node:
         gc.freeze()  # imported objects never become garbage, so stop rescanning them
         tasks = (
             converge,
+            heartbeats,
             accounts,
             self.reporter.task,
             self.doors.task,
@@ -408,6 +416,7 @@ class Node:
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
         self.links.subscribe(Channel.REPORT, self._take_report)
         self.links.subscribe(Channel.BARRIER, self.barriers.on_frame)
+        self.links.subscribe(Channel.HEARTBEAT, self.heartbeats.on_frame)
         self.links.on_link(self._on_link)
         self.replica.listen(self.proposer.on_applied)
         self.replica.listen(self.services.events.applied)

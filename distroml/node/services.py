@@ -26,6 +26,7 @@ from distroml.host import open_files
 from distroml.http.addresses import parse_proxies
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.crowd import fitting
+from distroml.http.group_waits import GroupWaits
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.services import Counter
@@ -45,6 +46,7 @@ from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
+from distroml.runtime.worker_groups.heartbeats import Heartbeats
 
 
 class Parts(Struct, frozen=True, kw_only=True):
@@ -70,6 +72,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     blobs: Blobs
     reporter: Reporter
     barriers: BarrierWire
+    heartbeats: Heartbeats
     comparison: Comparison
     notifier: Notifier
 
@@ -100,6 +103,7 @@ class NodeServices:
             oidc=parts.config.oidc,
         )
         self.settings = fitting(settings, open_files.limit())
+        self.groups = GroupWaits(parts.replica, self.settings, parts.heartbeats.take)
         self.version = __version__
         verify_jwt = None
         if parts.config.oidc:

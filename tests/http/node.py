@@ -31,6 +31,7 @@ from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import InvalidSpec, NotFound, Unavailable
 from distroml.http.app import HttpServer
 from distroml.http.auth.authenticator import Authenticator
+from distroml.http.group_waits import GroupWaits
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
 from distroml.http.services import (
@@ -169,6 +170,7 @@ class MemoryNode:
         self.history = history or MemoryHistory()
         self.events = JobEvents(self.replica.recent_events)
         self.replica.listen(self.events.applied)
+        self.groups = GroupWaits(self.replica, self.settings, lambda heartbeat: None)
         self.knows_all = True
         self.tally = Tally(self.state, self.caught_up)
         self.replica.listen(self.tally.applied)

@@ -9,6 +9,7 @@ from distroml.http.routes import (
     code,
     dashboard,
     experiments,
+    external_workers,
     files,
     housekeeping,
     job_records,
@@ -23,6 +24,7 @@ from distroml.http.routes import (
     tokens,
     upgrade,
     webhooks,
+    worker_groups,
 )
 from distroml.http.table import Route
 
@@ -38,6 +40,8 @@ ROUTES: tuple[Route, ...] = (
     *files.ROUTES,
     *webhooks.ROUTES,
     *projects.ROUTES,
+    *worker_groups.ROUTES,
+    *external_workers.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
     *sign_in.ROUTES,
