@@ -127,9 +127,7 @@ def revoke(
         return 0
     say(f"Revoked '{answer['name']}' ({answer['token_id']}).")
     if nodes := answer["unconfirmed_nodes"]:
-        note(
-            f"Not confirmed by: {', '.join(nodes)}. It can read there for ten more seconds at most."
-        )
+        note(f"Not confirmed by: {', '.join(nodes)}. It can read there for about ten more seconds.")
     return 0
 
 

@@ -8,15 +8,17 @@ from typing import Any
 
 import pytest
 
+from distroml.accounts import Caller
 from distroml.client import AsyncClient
 from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import encode_state
 from distroml.errors import OutcomeUnknown
+from distroml.http.auth.authenticator import Authenticator
 from distroml.http.routes import tokens as routes
 from distroml.reports import NodeReport
 from tests.http.auth.tokens import bearer, found, id_of, make_token
 from tests.http.callers import add_project
-from tests.http.node import WAIT_S, Api, MemoryNode, Observed, Reply, until
+from tests.http.node import WAIT_S, Api, MemoryNode, Observed, Reply, served, until
 
 CI = {"name": "ci", "roles": {"vision": "submit"}}
 
@@ -133,6 +135,28 @@ class TestSessions:
             "Secure"
             in (await api.call("POST", "/api/session", headers=proxied)).headers["Set-Cookie"]
         )
+
+    async def test_it_expires(
+        self, api: Api, admin: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("distroml.http.routes.session.SESSION_S", -1)
+        reply = await api.get("/api/jobs", headers=await sign_in(api, admin))
+        assert "expired" in reply.json["detail"]
+
+    async def test_it_can_stand_for_a_person_of_the_identity_provider(
+        self, node: MemoryNode
+    ) -> None:
+        async def verify(jwt: str) -> Caller:
+            return Caller(name=jwt, subject="oidc:1", expires_at=time.time() + 3600)
+
+        found(node)
+        node.authenticator = Authenticator(node, verify_jwt=verify)
+        async with served(node) as api:
+            cookie = await sign_in(api, bearer("researcher"))
+            assert (await api.get("/api/whoami", headers=cookie)).json["name"] == "researcher"
+            await api.call("DELETE", "/api/session", headers=cookie)
+        (record,) = node.state().audit.latest
+        assert (record.action, record.who) == ("close-session", "researcher")
 
     async def test_signing_out_ends_that_session_only(
         self, api: Api, admin: dict[str, str]
