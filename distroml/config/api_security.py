@@ -94,7 +94,7 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
 def _grant(text: str) -> Grant:
     group, _, given = (part.strip() for part in text.rpartition("="))
     held = project_role(given)
-    if not group or held is None or "\n" in group:
+    if not group or held is None or re.search(r"=\S+:", group):  # the last: a comma is missing
         raise ConfigError(
             f"oidc_roles: {text!r} must be GROUP=PROJECT:ROLE, such as ml-team=vision:submit or ops=*:admin. "
             "The roles are read, submit and admin; entries are separated by commas.",

@@ -133,7 +133,9 @@ def _cause(error: OSError) -> str:
     reason = getattr(error, "reason", None) or ""
     if "MISMATCH" in reason or reason == "NO_CERTIFICATE_ASSIGNED":
         return "the key does not belong to the first certificate of the file"
-    return reason.replace("_", " ").lower() or "one of them is cut off, or is not PEM"
+    if reason.endswith(("TOO_SMALL", "TOO_WEAK")):
+        return "a key is too short, or a signature too weak"
+    return "one of them is cut off, or is not PEM"
 
 
 def _digest(chain: bytes, key: bytes) -> bytes:

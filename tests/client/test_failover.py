@@ -10,11 +10,12 @@ from distroml.client.failover import (
     BACKOFF_CAP_S,
     DEFAULT_URL,
     MAX_ATTEMPTS,
+    MAX_THROTTLED,
     UNREACHED_ROUNDS,
     Failover,
     parse_urls,
 )
-from distroml.errors import ConfigError, OutcomeUnknown, Unavailable
+from distroml.errors import ConfigError, OutcomeUnknown, TooManyRequests, Unavailable
 
 A, B, C = "http://a:1", "http://b:1", "http://c:1"
 
@@ -139,3 +140,23 @@ def test_urls_are_normalised() -> None:
 def test_what_is_no_url_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match=DEFAULT_URL):
         parse_urls(text)
+
+
+def test_after_a_429_the_same_node_is_asked_no_sooner_than_it_said() -> None:
+    policy, refusal = failover(A, B), TooManyRequests("Slow down.")
+    attempts = []
+    while attempt := policy.next(0.0):
+        attempts.append(attempt)
+        policy.throttled(refusal, 7.0)
+    assert [(one.url, one.wait_s >= 7) for one in attempts[1:]] == [(A, True)] * MAX_THROTTLED
+    assert policy.error("POST /api/jobs", "key") is refusal
+
+
+def test_a_429_does_not_hide_that_an_earlier_attempt_may_have_worked() -> None:
+    policy = failover(A, B)
+    policy.next(0.0)
+    policy.failed("it died", reached=True, maybe_done=True)
+    policy.next(0.0)
+    policy.throttled(TooManyRequests("Slow down."), 60.0)
+    assert policy.next(0.0) is None
+    assert isinstance(policy.error("POST /api/jobs", "key"), OutcomeUnknown)
