@@ -93,7 +93,7 @@ def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
             (
                 row["token_id"],
                 row["name"],
-                roles_text(row["roles"]),
+                _roles_text(row["roles"]),
                 row["status"],
                 row["created_by"],
                 local_time(row["expires_at"]),
@@ -233,10 +233,10 @@ def _described(holder: Json) -> str:
     """A token or a caller, as a part of a sentence."""
     token_id = f" (token {holder['token_id']})" if holder["token_id"] else ""
     until = f", until {local_time(holder['expires_at'])}" if holder["expires_at"] else ""
-    return f"'{holder['name']}'{token_id}: {roles_text(holder['roles'])}{until}"
+    return f"'{holder['name']}'{token_id}: {_roles_text(holder['roles'])}{until}"
 
 
-def roles_text(roles: dict[str, str]) -> str:
+def _roles_text(roles: dict[str, str]) -> str:
     """Roles by project, in words."""
     each = (
         f"{role} in {'all projects' if name == ALL_PROJECTS else name}"
