@@ -43,6 +43,7 @@ from tests.builders import (
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.test_folders import commit_folder
 from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
+from tests.consensus.test_worker_groups import WORKER_GROUP_COMMANDS
 
 _LOUD = Cause(
     kind=FailureKind.ERROR,
@@ -873,6 +874,7 @@ _STATUSES = st.sampled_from(list(JobStatus))
 _GENERATION = st.integers(1, 3)
 _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
+    WORKER_GROUP_COMMANDS,
     ACCOUNT_COMMANDS,
     WEBHOOK_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
