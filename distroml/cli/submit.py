@@ -19,6 +19,7 @@ from distroml.client import AsyncClient, Json
 from distroml.client.submission import Submission, prepare
 from distroml.errors import InvalidRequest
 from distroml.labels import plain_tags
+from distroml.text.quantities import parse_size
 from distroml.trees import is_name
 
 
@@ -30,6 +31,7 @@ def submit(
     workers: int | None = None,
     min_workers: int | None = None,
     nodes: int | None = None,
+    memory: str | None = None,
     cpus: float | None = None,
     name: str | None = None,
     project: str | None = None,
@@ -59,6 +61,7 @@ def submit(
         workers: number of ranks.
         min_workers: fewest ranks to run with while slots are missing.
         nodes: over how many nodes the ranks of a script are spread; default: as few as possible.
+        memory: limit of each worker, such as 8GiB.
         cpus: limit of each worker's processor time, in processors.
         name: of the job; default: that of the script.
         project: that the job belongs to; default: DISTROML_PROJECT.
@@ -90,6 +93,7 @@ def submit(
         "resources.workers": workers,
         "resources.min_workers": min_workers,
         "resources.nodes": nodes,
+        "resources.memory_bytes": _memory_bytes(memory),
         "resources.cpus": cpus,
         "name": name,
         "project": project,
@@ -141,6 +145,13 @@ def _variables(given: Sequence[str]) -> Json:
             )
         fields[f"env.{name}"] = value if equals else os.environ[name]
     return fields
+
+
+def _memory_bytes(text: str | None) -> int | None:
+    try:
+        return None if text is None else parse_size(text)
+    except ValueError as error:
+        raise InvalidRequest(f"--memory: {error}.", field="--memory") from None
 
 
 def _code(code: str | None, *, no_code: bool) -> Json:

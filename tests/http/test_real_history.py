@@ -12,7 +12,7 @@ import pytest
 
 from distroml.commands import FinishRun
 from distroml.http import messages
-from distroml.http.messages import MessageType, Reader
+from distroml.http.messages import MessageType, Reader, Wanted
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.node.history_view import HistoryView
 from distroml.runtime.control.messages import MetricRecord
@@ -192,7 +192,7 @@ async def test_one_who_reads_much_lets_others_have_their_turn(tmp_path: Path) ->
     assert len(batch.records) == messages.BATCH_RECORDS
     assert longest <= MOST_IN_A_ROW, "records read"
     longest = 0
-    reader = await Reader.open(node, job, None, frozenset({MessageType.LOG}))
+    reader = await Reader.open(node, job, None, Wanted(frozenset({MessageType.LOG})))
     async with aclosing(reader.follow()) as told, asyncio.timeout(WAIT_S):
         for _ in range(8 * 100):
             await anext(told)
