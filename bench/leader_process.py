@@ -23,7 +23,7 @@ from distroml.commands import RegisterNode, SubmitJob
 from distroml.config.checked import load
 from distroml.consensus.state import encode_state
 from distroml.model import Job, JobStatus
-from distroml.node.composition import Node
+from distroml.node.lifecycle import Node
 from distroml.reports import NodeReport
 from distroml.spec import Checkpointing, JobSpec, Resources
 

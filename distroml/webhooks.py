@@ -118,6 +118,10 @@ class Notifications(Struct, frozen=True, gc=False, kw_only=True):
     """Where notifications may go; see ``runtime.notifications.destinations``."""
     outboxes: dict[str, Outbox] = {}
 
+    @property
+    def pending_count(self) -> int:
+        return sum(len(one.pending) for one in self.outboxes.values())
+
     def of(self, project: str) -> Outbox:
         """The outbox of a project; an empty one if it never used any."""
         return self.outboxes.get(project, _EMPTY)

@@ -5,7 +5,8 @@ done on the user's machine: packing (``code``), checking (``submission``) and th
 prints belongs to ``cli``.
 """
 
-from distroml.client.asynchronous import SAVE_TIMEOUT_S, AsyncClient, Json
+from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.blocking import Client
+from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S
 
 __all__ = ["SAVE_TIMEOUT_S", "AsyncClient", "Client", "Json"]

@@ -1,4 +1,4 @@
-"""One node: what it is made of (``composition``), how it joins and leaves the cluster
+"""One node: what it is made of (``composition``), how that starts and stops (``lifecycle``), how it joins and leaves the cluster
 (``registration``), its process (``process``) and how that ends (``endings``).
 
 The services behind the API are here too (``services``, ``history_view``, ``checkpoint_files``). The

@@ -1,4 +1,4 @@
-"""Composition root of one node: builds the parts, wires them, starts and stops them in order. Nothing else.
+"""Composition root of one node: builds the parts and wires them. ``lifecycle`` starts and stops them.
 
 ::
 
@@ -10,10 +10,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import gc
-import logging
-import os
 import time
 
 from distroml.commands import Entry, Outcome, first_entry
@@ -34,18 +30,10 @@ from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
 from distroml.node.checkpoint_files import CheckpointFiles
-from distroml.node.endings import (
-    STOP_LIMIT_S,
-    NodeBroken,
-    address_errors,
-    directory_errors,
-    leave_within,
-    raise_for_dead,
-)
 from distroml.node.isolating import isolate
-from distroml.node.registration import FAREWELL_TIMEOUT_S, Registration
-from distroml.node.services import NodeServices, Parts
-from distroml.node.tracing import trace_recoveries
+from distroml.node.parts import Parts
+from distroml.node.registration import Registration
+from distroml.node.services import NodeServices
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_wire import BarrierWire
 from distroml.runtime.agent.doors import Doors
@@ -70,16 +58,10 @@ from distroml.runtime.worker_groups.heartbeats import Heartbeats
 
 CONFIRM_TIMEOUT_S = 5.0
 """How long the garbage collector waits to learn that this node's state is up to date."""
-CONVERGE_S = 1.0
-"""Local workers are compared with the assignment at least this often."""
-CONVERGE_PAUSE_PARTS = 3.0
-"""Pause after a comparison, as a multiple of its duration."""
-
-_log = logging.getLogger("distroml.node")
 
 
-class Node:
-    """One node from start to stop."""
+class Composition:
+    """The parts of one node, and how they hear of each other."""
 
     def __init__(self, config: NodeConfig, incarnation: int) -> None:
         self.config = config
@@ -301,117 +283,6 @@ class Node:
         self._broken = asyncio.Event()
         self._breakage = ""
 
-    # --- life ---
-
-    async def run(self, stop: asyncio.Event) -> None:
-        """Serve until ``stop`` is set, then leave the cluster and stop.
-
-        Raises:
-            Reincarnate: start again with a higher incarnation.
-            NodeBroken: a part stopped for good; the process should end.
-            ConfigError: an address or directory cannot be used.
-        """
-        async with contextlib.AsyncExitStack() as stack:
-            parts = await self._start(stack)
-            stopped = asyncio.create_task(stop.wait(), name="stop")
-            broken = asyncio.create_task(self._broken.wait(), name="broken")
-            register = asyncio.create_task(
-                self.registration.register(self.supervisor.workers_since), name="register"
-            )
-            ends = {stopped, broken, register}
-            try:
-                while not stop.is_set():
-                    done, _ = await asyncio.wait(ends | parts, return_when=asyncio.FIRST_COMPLETED)
-                    if register in done:
-                        register.result()
-                        ends.discard(register)
-                        self._on_registered()
-                    if broken in done:
-                        raise NodeBroken(self._breakage)
-                    raise_for_dead(parts & done)
-            except NodeBroken:
-                leave_within(STOP_LIMIT_S)
-                raise
-            finally:
-                for task in (stopped, broken, register):
-                    task.cancel()
-            await self._farewell()
-
-    async def _start(self, stack: contextlib.AsyncExitStack) -> set[asyncio.Task[None]]:
-        """Start each part; whatever was started is stopped in reverse order, also after a failure.
-
-        Returns the tasks without which this node must not go on.
-        """
-        self._wire()
-        traces = trace_recoveries(self.config, self.incarnation, self.replica, os.environ)
-        if traces is not None:
-            stack.push_async_callback(traces.close)
-        with directory_errors(self.config):
-            await self.history.start()
-        stack.push_async_callback(self.history.close)
-        self.replicator.start()
-        stack.push_async_callback(self.replicator.close)
-        with address_errors("listen", self.config.listen):
-            await self.links.start()
-        stack.push_async_callback(self.links.close)
-        with directory_errors(self.config):
-            await self.raft.start()
-        stack.push_async_callback(self.raft.stop)
-        self.copies.start()
-        stack.push_async_callback(self.copies.stop)
-        self.blobs.start()
-        stack.push_async_callback(self.blobs.stop)
-        with address_errors("http", self.config.http):
-            await self.http.start(self.config.http.host, self.config.http.port)
-        stack.push_async_callback(self.http.stop)
-        with directory_errors(self.config):
-            await self.supervisor.start(warm=self.config.slots > 0)
-        stack.push_async_callback(self.supervisor.stop)
-        stack.callback(self.barriers.close)
-        if self.config.listen is not None and self.config.slots > 0:
-            self.doors.start()
-        stack.push_async_callback(self.doors.stop)
-        self.reporter.start()
-        stack.push_async_callback(self.reporter.stop)
-        self.coordinator.start()
-        stack.push_async_callback(self.coordinator.stop)
-        self.files.remove_leftovers()
-        stack.callback(self.files.close)
-        self.collector.start()
-        stack.push_async_callback(self.collector.stop)
-        self.notifier.start()
-        stack.push_async_callback(self.notifier.stop)
-        converge = asyncio.create_task(self._converge(), name="converge")
-        stack.callback(converge.cancel)
-        heartbeats = asyncio.create_task(self.heartbeats.run(), name="heartbeats")
-        stack.callback(heartbeats.cancel)
-        accounts = asyncio.create_task(self.accounts.run(), name="accounts")
-        stack.callback(accounts.cancel)
-        _log.info(
-            "node %s, incarnation %d: API %s, %d slots, data in %s",
-            self.config.name,
-            self.incarnation,
-            self.config.http_url,
-            self.config.slots,
-            self.config.data_dir,
-        )
-        gc.freeze()  # imported objects never become garbage, so stop rescanning them
-        tasks = (
-            converge,
-            heartbeats,
-            accounts,
-            self.reporter.task,
-            self.doors.task,
-            self.coordinator.task,
-            self.collector.task,
-            self.notifier.task,
-            self.copies.upkeep.task,
-            self.blobs.upkeep.task,
-            *self.blobs.collector.tasks,
-            *self.supervisor.tasks,
-        )
-        return {task for task in tasks if task is not None}
-
     def _wire(self) -> None:
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
         self.links.subscribe(Channel.REPORT, self._take_report)
@@ -427,18 +298,6 @@ class Node:
         self.replica.listen(lambda entry, outcome, events: self.coordinator.on_events(events))
         self.replica.listen(lambda entry, outcome, events: self.collector.on_events(events))
         self.raft.on_role(lambda status: self._on_role())
-
-    async def _farewell(self) -> None:
-        """On SIGTERM: leave the cluster and hand leadership over. The exit stack then stops the workers."""
-        self.stopping = True
-        _log.info("stopping")
-        self.reporter.draining = True
-        self.reporter.kick()
-        await self.registration.leave()
-        leave_within(STOP_LIMIT_S)
-        if self.raft.is_leader and len(self.config.voters) > 1:
-            with contextlib.suppress(Exception):
-                await self.raft.transfer_leadership(timeout_s=FAREWELL_TIMEOUT_S)
 
     def _warm(self) -> bool:
         return self.supervisor.ready or self.config.slots == 0
@@ -518,19 +377,3 @@ class Node:
 
     def _local_change(self) -> None:
         self.reporter.kick()
-
-    async def _converge(self) -> None:
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CONVERGE_S):
-                    await self._converge_due.wait()
-            self._converge_due.clear()
-            began_s = time.monotonic()
-            try:
-                self.supervisor.converge(self.replica.state)
-            except Exception:  # one bad assignment must not stop the others for ever
-                _log.exception("could not converge the local workers")
-            # With thousands of jobs one look takes milliseconds, and each applied entry asks for one.
-            await asyncio.sleep(
-                min(CONVERGE_PAUSE_PARTS * (time.monotonic() - began_s), CONVERGE_S)
-            )

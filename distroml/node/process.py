@@ -17,8 +17,8 @@ from distroml.consensus.raft_types import ConsensusError
 from distroml.errors import ConfigError
 from distroml.host import open_files
 from distroml.host.orphans import is_first_process, reap_orphans
-from distroml.node.composition import Node
 from distroml.node.endings import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.lifecycle import Node
 from distroml.node.log_lines import LogFormatter
 from distroml.node.registration import Reincarnate
 from distroml.runtime.agent.identity import DataDirectory

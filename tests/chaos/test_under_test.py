@@ -135,7 +135,7 @@ def test_an_edited_module_is_what_everybody_imports() -> None:
 import json
 from chaos.under_test import edits
 edits.install_if_asked()
-from distroml.client.asynchronous import DEFAULT_URL
+from distroml.client.target import DEFAULT_URL
 print(json.dumps(DEFAULT_URL))
 """
     asked = {edits.VARIABLE: msgspec.json.encode([edit]).decode()}

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from distroml.config.checked import NodeConfig, load
-from distroml.node import composition, endings, process, registration
-from distroml.node.composition import Node
+from distroml.node import endings, lifecycle, process, registration
 from distroml.node.endings import NodeBroken, raise_for_dead
+from distroml.node.lifecycle import Node
 
 OPERATIONS = Path(__file__).parents[2] / "docs/operations.md"
 
@@ -52,7 +52,7 @@ async def test_the_limit_of_the_stop_begins_after_ranks_have_saved_their_state(
     async def leave() -> None:
         told.append("left")
 
-    monkeypatch.setattr(composition, "leave_within", told.append)
+    monkeypatch.setattr(lifecycle, "leave_within", told.append)
     monkeypatch.setattr(node.registration, "leave", leave)
     await node._farewell()
     assert told == ["left", endings.STOP_LIMIT_S]

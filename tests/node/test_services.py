@@ -7,7 +7,8 @@ from typing import Any, cast
 
 from distroml.consensus.state import ClusterState
 from distroml.model import Node
-from distroml.node.services import NodeServices, Parts
+from distroml.node.parts import Parts
+from distroml.node.services import NodeServices
 
 
 def services(proposer: Any, state: ClusterState) -> NodeServices:

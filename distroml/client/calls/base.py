@@ -10,6 +10,9 @@ from urllib.parse import quote
 
 from distroml.client.transport import Transport
 
+LONG_TIMEOUT_S = 4 * 3600.0
+"""Timeout of calls that read whole checkpoints; a silent node is abandoned much earlier."""
+
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 

@@ -1,0 +1,151 @@
+"""The clients' methods for checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import msgspec
+
+from distroml.client.calls.base import LONG_TIMEOUT_S, blocking, job_path, new_key
+from distroml.client.calls.jobs import TERMINAL_NAMES, WAIT_POLL_S, JobCalls
+from distroml.client.transport import Json
+from distroml.errors import Conflict, Unavailable
+
+SAVE_TIMEOUT_S = 300.0
+"""How long a checkpoint that was asked for is waited for."""
+
+
+class CheckpointCalls(JobCalls):
+    """A part of ``AsyncClient``."""
+
+    async def checkpoints(self, job_id: str) -> Json:
+        """The checkpoints of a job that are in the log and kept."""
+        return await self._transport.call("GET", job_path(job_id, "checkpoints"))
+
+    async def checkpoint(self, job_id: str, step: int) -> Json:
+        """One checkpoint with its files and tensors."""
+        return await self._transport.call("GET", job_path(job_id, "checkpoints", str(step)))
+
+    async def request_checkpoint(self, job_id: str, *, key: str | None = None) -> Json:
+        """Have a running job save a checkpoint at the next step boundary; does not wait for it.
+
+        Raises:
+            Conflict: the job does not run, or saves no checkpoints.
+        """
+        return await self._transport.call(
+            "POST", job_path(job_id, "checkpoint"), key=key or new_key()
+        )
+
+    async def checkpoint_now(self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S) -> Json:
+        """Have a running job save a checkpoint, and wait for its commit. Returns the checkpoint.
+
+        If the job ends meanwhile, its final checkpoint is returned.
+
+        Raises:
+            Conflict: the job does not run, saves no checkpoints, or ended without one.
+            TimeoutError: none was committed within ``timeout_s``; it may be later.
+        """
+        deadline = time.monotonic() + timeout_s
+        request = (await self.request_checkpoint(job_id))["save_request"]
+        trouble = ""
+        while time.monotonic() < deadline:
+            try:
+                job, page = await self.job(job_id), await self.checkpoints(job_id)
+            except Unavailable as error:
+                trouble = f"; last error: {error.detail}"
+            else:
+                ended = job["status"] in TERMINAL_NAMES
+                if (found := _answering(page, job, request, ended=ended)) is not None:
+                    return found
+                if ended:
+                    raise Conflict(
+                        f"Job {job_id} is {job['status']} and saved no checkpoint meanwhile: {job['reason']}",
+                        status=job["status"],
+                    )
+            await asyncio.sleep(WAIT_POLL_S)
+        raise TimeoutError(
+            f"Job {job_id} has not committed a checkpoint within {timeout_s:g} s{trouble}; it goes on trying."
+        )
+
+    async def remove_checkpoint(self, job_id: str, step: int, *, key: str | None = None) -> None:
+        """Forget a checkpoint; its files are deleted soon.
+
+        Raises:
+            Conflict: it is the newest of an active job, or another checkpoint or job needs it.
+        """
+        path = job_path(job_id, "checkpoints", str(step))
+        await self._transport.call("DELETE", path, key=key or new_key())
+
+    async def verify_checkpoint(
+        self, job_id: str, step: int, timeout_s: float = LONG_TIMEOUT_S
+    ) -> Json:
+        """Have a node compare every byte with what was committed: ``{"ok": …, "files": […]}``."""
+        path = job_path(job_id, "checkpoints", str(step), "verify")
+        return await self._transport.call("POST", path, timeout_s=timeout_s)
+
+    async def export_checkpoint(
+        self,
+        job_id: str,
+        step: int,
+        target: str | Path,
+        *,
+        everything: bool = False,
+        timeout_s: float = LONG_TIMEOUT_S,
+    ) -> int:
+        """Fetch one plain, verified safetensors file. Returns its size in bytes.
+
+        Args:
+            everything: the optimizer's tensors too, under the prefix ``optimizer.``.
+
+        Raises:
+            OSError: ``target`` cannot be written.
+        """
+        path = job_path(job_id, "checkpoints", str(step), "export")
+        params = {"all": "true" if everything else None}
+        return await self._transport.download(
+            path, Path(target), params=params, timeout_s=timeout_s
+        )
+
+    async def import_checkpoints(
+        self,
+        store: str,
+        *,
+        job: str | None = None,
+        verify: bool = False,
+        timeout_s: float = LONG_TIMEOUT_S,
+    ) -> Json:
+        """Register the checkpoints that a store has, as those of jobs which have ended; may be repeated.
+
+        Args:
+            store: as in a spec's ``checkpointing.store``.
+            job: only this one's.
+            verify: read every byte first, and leave out what does not match.
+        """
+        body = msgspec.json.encode({"store": store, "job": job, "verify": verify})
+        return await self._transport.call(
+            "POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s
+        )
+
+
+class BlockingCheckpointCalls:
+    """The same for ``Client``."""
+
+    checkpoints = blocking(CheckpointCalls.checkpoints)
+    checkpoint = blocking(CheckpointCalls.checkpoint)
+    request_checkpoint = blocking(CheckpointCalls.request_checkpoint)
+    checkpoint_now = blocking(CheckpointCalls.checkpoint_now)
+    remove_checkpoint = blocking(CheckpointCalls.remove_checkpoint)
+    verify_checkpoint = blocking(CheckpointCalls.verify_checkpoint)
+    export_checkpoint = blocking(CheckpointCalls.export_checkpoint)
+    import_checkpoints = blocking(CheckpointCalls.import_checkpoints)
+
+
+def _answering(page: Json, job: Json, request: int, *, ended: bool) -> Json | None:
+    """The first checkpoint that satisfies a checkpoint request; for an ended job, its final one."""
+    rows: list[Json] = [row for row in page["checkpoints"] if row["status"] == "COMMITTED"]
+    if page["saved_request"] >= request:
+        return next((row for row in rows if row["save_request"] >= request), rows[-1])
+    final = (job.get("result") or {}).get("checkpoint_step")
+    return next((row for row in rows if ended and row["step"] == final), None)

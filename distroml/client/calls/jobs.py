@@ -1,0 +1,134 @@
+"""The clients' methods for jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+
+import msgspec
+
+from distroml import levels
+from distroml.client.calls.base import Calls, blocking, job_path, new_key
+from distroml.client.calls.experiments import TagsLike, choosing
+from distroml.client.code.package import Package, pack
+from distroml.client.code.upload import upload
+from distroml.client.transport import Json
+from distroml.errors import Unavailable
+from distroml.model import TERMINAL
+from distroml.spec import JobSpec
+
+WAIT_POLL_S = 0.25
+
+TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
+
+
+class JobCalls(Calls):
+    """A part of ``AsyncClient``."""
+
+    async def submit(self, spec: JobSpec | Json | bytes, *, key: str | None = None) -> Json:
+        """Submit a job; the answer is the new job.
+
+        Args:
+            spec: a JobSpec, its JSON document, or that as bytes.
+            key: an Idempotency-Key of your own, to retry across processes; default: a fresh one.
+        """
+        if isinstance(spec, JobSpec):
+            spec = levels.sparing(spec)  # so that an older node can read any spec that it supports
+        body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
+        return await self._transport.call("POST", "/api/jobs", body=body, key=key or new_key())
+
+    async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
+        """Send those files of a directory that the cluster lacks. Returns the name to give as a
+        specification's ``code``.
+
+        Raises:
+            InvalidSpec: the directory cannot be read, or is over a limit.
+        """
+        package = (
+            directory
+            if isinstance(directory, Package)
+            else await asyncio.to_thread(pack, directory)
+        )
+        return await upload(self._transport, package)
+
+    async def jobs(
+        self,
+        *,
+        status: str | None = None,
+        name: str | None = None,
+        project: str | None = None,
+        group: str | None = None,
+        tags: TagsLike = (),
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Json:
+        """One page of jobs: ``{"jobs": [...], "next_cursor": ...}``."""
+        params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
+        return await self._transport.call("GET", "/api/jobs", params=params)
+
+    async def job(self, job_id: str) -> Json:
+        """One job with its workers and result."""
+        return await self._transport.call("GET", job_path(job_id))
+
+    async def cancel(self, job_id: str, *, key: str | None = None) -> Json:
+        """End an active job now.
+
+        Raises:
+            Conflict: the job is already COMPLETED or FAILED (``remove`` forgets it).
+        """
+        return await self._delete(job_id, "cancel", key)
+
+    async def remove(self, job_id: str, *, key: str | None = None) -> Json:
+        """Forget a finished job.
+
+        Raises:
+            Conflict: the job is still active (``cancel`` ends it).
+        """
+        return await self._delete(job_id, "remove", key)
+
+    async def stop(self, job_id: str, *, key: str | None = None) -> Json:
+        """End an active job after a final checkpoint."""
+        return await self._transport.call("POST", job_path(job_id, "stop"), key=key or new_key())
+
+    async def wait(self, job_id: str, timeout_s: float | None = None) -> Json:
+        """Wait until the job is COMPLETED, FAILED or CANCELLED, through any outages, and return it.
+
+        Raises:
+            TimeoutError: it was not finished within ``timeout_s`` (None: no bound).
+        """
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        status, trouble = "unknown", ""
+        while deadline is None or time.monotonic() < deadline:
+            try:
+                job = await self.job(job_id)
+            except Unavailable as error:
+                trouble = f"; last error: {error.detail}"
+            else:
+                status, trouble = str(job.get("status")), ""
+                if status in TERMINAL_NAMES:
+                    return job
+            await asyncio.sleep(WAIT_POLL_S)
+        raise TimeoutError(
+            f"Job {job_id} was not finished after {timeout_s:g} s; its status was {status}{trouble}."
+        )
+
+    async def _delete(self, job_id: str, only: str, key: str | None) -> Json:
+        """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
+        state."""
+        return await self._transport.call(
+            "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
+        )
+
+
+class BlockingJobCalls:
+    """The same for ``Client``."""
+
+    submit = blocking(JobCalls.submit)
+    upload_code = blocking(JobCalls.upload_code)
+    jobs = blocking(JobCalls.jobs)
+    job = blocking(JobCalls.job)
+    cancel = blocking(JobCalls.cancel)
+    remove = blocking(JobCalls.remove)
+    stop = blocking(JobCalls.stop)
+    wait = blocking(JobCalls.wait)

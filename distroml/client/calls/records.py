@@ -1,0 +1,68 @@
+"""The clients' methods for what a job has recorded: metrics, logs, files and incidents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote
+
+from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, job_path
+from distroml.client.transport import Json
+
+FILES_PER_PAGE = 10_000
+
+
+class RecordCalls(Calls):
+    """A part of ``AsyncClient``."""
+
+    async def metrics(
+        self,
+        job_id: str,
+        *,
+        name: str | None = None,
+        from_step: int | None = None,
+        to_step: int | None = None,
+        max_points: int | None = None,
+    ) -> Json:
+        """Series of a job's metrics, thinned to ``max_points``."""
+        params = {
+            "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,
+        }  # fmt: skip
+        return await self._transport.call("GET", job_path(job_id, "metrics"), params=params)
+
+    async def logs(self, job_id: str, *, rank: int | None = None, tail: int | None = None) -> Json:
+        """The last ``tail`` lines that the workers (or one rank) wrote."""
+        params = {"rank": rank, "tail": tail}
+        return await self._transport.call("GET", job_path(job_id, "logs"), params=params)
+
+    async def files(self, job_id: str, path: str | None = None) -> Json:
+        """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one."""
+        files: list[Json] = []
+        params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
+        while True:
+            page = await self._transport.call("GET", job_path(job_id, "files"), params=params)
+            files += page["files"]
+            if page["next_cursor"] is None:
+                return {**page, "files": files}
+            params["cursor"] = page["next_cursor"]
+
+    async def download_file(
+        self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
+    ) -> int:
+        """Fetch one file that a script has written, whole or not at all. Returns its size
+        in bytes."""
+        source = job_path(job_id, "files", quote(path))
+        return await self._transport.download(source, Path(target), timeout_s=timeout_s)
+
+    async def incidents(self, job_id: str) -> Json:
+        """What failed, why, and how long each recovery took."""
+        return await self._transport.call("GET", job_path(job_id, "incidents"))
+
+
+class BlockingRecordCalls:
+    """The same for ``Client``."""
+
+    metrics = blocking(RecordCalls.metrics)
+    logs = blocking(RecordCalls.logs)
+    files = blocking(RecordCalls.files)
+    download_file = blocking(RecordCalls.download_file)
+    incidents = blocking(RecordCalls.incidents)

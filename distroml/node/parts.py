@@ -1,0 +1,55 @@
+"""What the services of a node are given."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from distroml.config.checked import NodeConfig
+from distroml.consensus.comparison import Comparison
+from distroml.consensus.peers import PeerLinks
+from distroml.consensus.proposer import Proposer
+from distroml.consensus.raft import RaftNode
+from distroml.consensus.replica import Replica
+from distroml.node.checkpoint_files import CheckpointFiles
+from distroml.runtime.agent.barrier_wire import BarrierWire
+from distroml.runtime.agent.history_sink import HistoryWriter
+from distroml.runtime.agent.reporter import Reporter
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.coordinator.collecting import Collector
+from distroml.runtime.coordinator.loop import Coordinator
+from distroml.runtime.coordinator.observations import Observations
+from distroml.runtime.history.copying import HistoryReplicator
+from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.notifications.notifier import Notifier
+from distroml.runtime.replicas.copies import Copies
+from distroml.runtime.worker_groups.heartbeats import Heartbeats
+
+
+class Parts(Struct, frozen=True, kw_only=True):
+    """The parts of a node that the API reads from and writes through."""
+
+    config: NodeConfig
+    incarnation: int
+    raft: RaftNode
+    replica: Replica
+    proposer: Proposer
+    links: PeerLinks
+    observations: Observations
+    history: HistoryStore
+    writer: HistoryWriter
+    replicator: HistoryReplicator
+    stopping: Callable[[], bool]
+    warm: Callable[[], bool]
+    """Whether workers can be started at once (true for a node without slots)."""
+    coordinator: Coordinator
+    collector: Collector
+    files: CheckpointFiles
+    copies: Copies
+    blobs: Blobs
+    reporter: Reporter
+    barriers: BarrierWire
+    heartbeats: Heartbeats
+    comparison: Comparison
+    notifier: Notifier
