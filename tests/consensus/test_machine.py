@@ -42,6 +42,7 @@ from tests.builders import (
 )
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.test_folders import commit_folder
+from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
 from tests.consensus.test_worker_groups import WORKER_GROUP_COMMANDS
 
@@ -876,6 +877,7 @@ _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
     WORKER_GROUP_COMMANDS,
     ACCOUNT_COMMANDS,
+    HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
