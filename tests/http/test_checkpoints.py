@@ -332,9 +332,9 @@ class TestImport:
         [
             ("{", 400, None),
             ("[]", 400, None),
-            ("{}", 400, None),
+            ("{}", 400, "store"),
             ('{"store": ""}', 400, "store"),
-            ('{"store": "local", "what": 1}', 400, None),
+            ('{"store": "local", "what": 1}', 400, "what"),
             ('{"store": "ftp://x"}', 422, "store"),
             ('{"store": "nowhere"}', 422, "store"),
         ],

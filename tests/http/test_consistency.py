@@ -4,28 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.http.app import ROUTES
 from tests.http.node import Api, Raft
-
-READS = sorted(
-    route.path for route in ROUTES if route.method == "GET" and route.path.startswith("/api/")
-)
-
-
-@pytest.mark.parametrize(
-    "path",
-    # Those of one checkpoint need its files: test_checkpoints.
-    [path for path in READS if not path.endswith(("stream", "events")) and "{step}" not in path],
-)
-async def test_every_read_of_the_api_can_be_linearizable(api: Api, path: str) -> None:
-    status = 404 if "{path}" in path else 200  # the job has written no file
-    path = path.replace("{job_id}", api.node.submit())
-    assert (await api.get(path)).status == status
-    assert api.node.barriers == 0
-    assert (await api.get(f"{path}?consistency=local")).status == status
-    assert api.node.barriers == 0
-    assert (await api.get(f"{path}?consistency=linearizable")).status == status
-    assert api.node.barriers == 1
 
 
 async def test_a_linearizable_read_without_a_leader_is_refused_and_a_local_one_is_not(

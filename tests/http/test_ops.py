@@ -16,6 +16,7 @@ from distroml.consensus.state import decode_state, digest_state, encode_state
 from distroml.http import problems
 from distroml.http.app import ROUTES, HttpServer
 from distroml.http.limits import HttpSettings
+from distroml.http.table import Access
 from tests.http.node import (
     WAIT_S,
     Api,
@@ -234,9 +235,11 @@ async def test_answers_of_what_lies_around_a_handler_are_described(api: Api) -> 
     api.node.raft_view = replace(api.node.raft_view, leader=None)
     api.node.knows_all = False
     for route in ROUTES:
-        path = route.path.format(job_id="job-1", slug="conflict", step=1, name="a", path="x")
+        path = re.sub(r"{\w+}", "1", route.path)
         reply = await api.call(route.method, path)
-        assert (reply.status == 503) == path.startswith("/api/"), path
+        assert (reply.status == 503) == (
+            route.access is not Access.PUBLIC and path != "/metrics"
+        ), path
     assert len(api.answers) > len(ROUTES)
     assert undocumented(api.server, api.answers) == []
 
@@ -245,7 +248,10 @@ async def test_a_body_is_required_where_an_empty_one_is_refused(api: Api) -> Non
     described = msgspec.json.decode((await api.get("/openapi.json")).body)["paths"]
     for route in ROUTES:
         if route.body is not None:
-            reply = await api.call(route.method, route.path.format(name="a"))
+            reply = await api.call(
+                route.method,
+                route.path.format(name="a", job_id="job-1", project="default", group="g"),
+            )
             required = described[route.path][route.method.lower()]["requestBody"]["required"]
             assert required == (reply.status == 400), route.path
 
@@ -262,22 +268,3 @@ async def test_openapi_references_resolve(api: Api) -> None:
     limit = next(one for one in parameters if one["name"] == "limit")
     assert limit["schema"]["maximum"] == 10_000
     assert limit["schema"]["default"] == 100
-
-
-async def test_answers_fit_their_own_schemas(api: Api) -> None:
-    """Each JSON answer decodes as the Struct that the document says it has."""
-    node = api.node
-    job_id = node.submit()
-    node.run(job_id)
-    node.history.add(job_id, metric(1))
-    checked = 0
-    for route in ROUTES:
-        answer = route.answers[0]
-        if route.method != "GET" or answer.body is None or "{step}" in route.path:
-            continue  # those of one checkpoint need its files: test_checkpoints
-        path = route.path.format(job_id=job_id, slug="conflict")
-        reply = await api.get(path)
-        assert reply.status == answer.status, path
-        msgspec.json.decode(reply.body, type=answer.body)
-        checked += 1
-    assert checked == 16

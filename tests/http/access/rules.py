@@ -1,0 +1,171 @@
+"""What each caller gets at each route. It is written out and not derived from ``Route.access``, so it is a second opinion.
+
+Each request is valid, and is about the project ``vision`` where it is about any. The outsider is an admin of another
+project; read, submit and admin are roles in ``vision``; root is an admin of the cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+
+from distroml import trees
+from tests.runtime.blobs.world import tree_with
+from tests.runtime.checkpoint.shards import JOB, RUN
+
+CALLERS = ("nobody", "outsider", "read", "submit", "admin", "root")
+_TABLE = """
+                        nobody outsider read submit admin root
+submitJob                  401      404  403    201   201  201
+listJobs                   401      200  200    200   200  200
+getJob                     401      404  200    200   200  200
+deleteJob                  401      404  403    202   202  202
+stopJob                    401      404  403    202   202  202
+pauseJob                   401      404  403    202   202  202
+resumeJob                  401      404  403    202   202  202
+labelJob                   401      404  403    200   200  200
+purgeJobs                  401      200  403    200   200  200
+listSummaries              401      200  200    200   200  200
+getSummary                 401      404  200    200   200  200
+getMetrics                 401      404  200    200   200  200
+getLogs                    401      404  200    200   200  200
+getIncidents               401      404  200    200   200  200
+streamLogs                 401      404  200    200   200  200
+streamJob                  401      404  200    200   200  200
+streamJobEvents            401      404  200    200   200  200
+
+legacySubmitJob            401      404  403    201   201  201
+legacyListJobs             401      200  200    200   200  200
+legacyGetJob               401      404  200    200   200  200
+legacyDeleteJob            401      404  403    202   202  202
+legacyStopJob              401      404  403    202   202  202
+legacyPurgeJobs            401      200  403    200   200  200
+legacyListSummaries        401      200  200    200   200  200
+legacyGetSummary           401      404  200    200   200  200
+legacyGetLogs              401      404  200    200   200  200
+legacyStreamLogs           401      404  200    200   200  200
+
+listExperiments            401      200  200    200   200  200
+getExperiment              401      404  200    200   200  200
+compareExperiments         401      404  200    200   200  200
+
+getCheckpoints             401      404  200    200   200  200
+getCheckpoint              401      404  200    200   200  200
+exportCheckpoint           401      404  200    200   200  200
+verifyCheckpoint           401      404  403    200   200  200
+requestCheckpoint          401      404  403    202   202  202
+removeCheckpoint           401      404  403    204   204  204
+importCheckpoints          401      403  403    403   403  200
+
+uploadCode                 401      422  403    200   200  200
+offerCode                  401      200  403    200   200  200
+listFiles                  401      404  200    200   200  200
+getFile                    401      404  200    200   200  200
+
+listWebhooks               401      200  200    200   200  200
+listDeliveries             401      200  200    200   200  200
+addWebhook                 401      404  403    201   201  201
+getWebhookSecret           401      404  403    200   200  200
+testWebhook                401      404  403    403   202  202
+removeWebhook              401      404  403    403   204  204
+getAllowedDestinations     401      403  403    403   403  200
+allowDestinations          401      403  403    403   403  200
+
+listWorkerGroups           401      200  200    200   200  200
+getWorkerGroup             401      404  200    200   200  200
+getShards                  401      200  200    200   200  200
+registerWorker             401      404  403    200   200  200
+sendHeartbeat              401      404  403    200   200  200
+waitAtBarrier              401      404  403    200   200  200
+agreeOnValue               401      404  403    200   200  200
+reportCheckpoint           401      404  403    200   200  200
+leaveWorkerGroup           401      404  403    200   200  200
+removeWorkerGroup          401      404  403    409   409  409
+
+listProjects               401      200  200    200   200  200
+getProject                 401      404  200    200   200  200
+createProject              401      403  403    403   403  201
+changeProject              401      403  403    403   403  200
+removeProject              401      403  403    403   403  409
+
+getSignIn                  200      200  200    200   200  200
+getSession                 200      200  200    200   200  200
+signIn                     401      200  200    200   200  200
+signOut                    204      204  204    204   204  204
+whoami                     401      200  200    200   200  200
+listTokens                 401      200  403    403   200  200
+createToken                401      404  403    403   201  201
+revokeToken                401      404  403    403   200  200
+listAuditRecords           401      200  403    403   200  200
+
+getCluster                 401      200  200    200   200  200
+getClusterWorkers          401      200  200    200   200  200
+getClusterResources        401      200  200    200   200  200
+getClusterNodes            401      200  200    200   200  200
+getClusterLeader           401      200  200    200   200  200
+getClusterDigest           401      200  200    200   200  200
+transferLeadership         401      403  403    403   403  200
+drainNode                  401      403  403    403   403  200
+finishUpgrade              401      403  403    403   403  200
+
+getPrometheus              401      200  200    200   200  200
+getHealth                  200      200  200    200   200  200
+getReady                   200      200  200    200   200  200
+getOpenapi                 200      200  200    200   200  200
+getProblem                 200      200  200    200   200  200
+getDashboard               200      200  200    200   200  200
+getDashboardFile           200      200  200    200   200  200
+"""
+STATUSES = {
+    name: dict(zip(CALLERS, map(int, statuses), strict=True))
+    for name, *statuses in map(str.split, filter(None, _TABLE.splitlines()[2:]))
+}
+
+
+class Sample(Struct, frozen=True):
+    """What a valid request has besides the usual parameters of its path."""
+
+    body: Any = None
+    query: dict[str, Any] = {}
+    path: dict[str, str] = {}
+
+
+MARKER = "confidential"
+"""Is in all that belongs to ``vision``."""
+CODE = {"train.py": f"print('{MARKER}')\n".encode(), f"{MARKER}.txt": MARKER.encode()}
+CODE_NAME = trees.name_of(trees.encode(tree_with(CODE)))
+_VISION = {"project": "vision"}
+_WORKER = {"rank": 0, "session": "s"}
+
+SAMPLES = {
+    "submitJob": Sample(_VISION),
+    "legacySubmitJob": Sample({"world_size": 1, **_VISION}),
+    "labelJob": Sample({"tags": {"a": "b"}}),
+    "purgeJobs": Sample({"status": "CANCELLED"}),
+    "legacyPurgeJobs": Sample({"status": "CANCELLED"}),
+    "compareExperiments": Sample({"run_ids": [RUN]}),
+    "importCheckpoints": Sample({"store": "local", **_VISION}),
+    "offerCode": Sample(tree_with({"guess.py": CODE["train.py"]})),
+    "uploadCode": Sample(path={"name": CODE_NAME}),
+    "addWebhook": Sample({"url": "https://hooks.example/", "job_id": JOB}),
+    "getWebhookSecret": Sample(_VISION),
+    "allowDestinations": Sample({"add": ["other.example"]}),
+    "getWorkerGroup": Sample(query=_VISION),
+    "getShards": Sample(query={"samples": 10, "shard_size": 2}),
+    "registerWorker": Sample({"worker_id": MARKER, "world_size": 1, **_WORKER}, _VISION),
+    "sendHeartbeat": Sample(_WORKER, _VISION),
+    "waitAtBarrier": Sample({"name": "b", "round": 0, **_WORKER}, _VISION),
+    "agreeOnValue": Sample({"name": "a", "round": 0, "value": 1, **_WORKER}, _VISION),
+    "reportCheckpoint": Sample(
+        {"step": 1, "path": "p", "sha256": "0" * 64, "size_bytes": 1, **_WORKER}, _VISION
+    ),
+    "leaveWorkerGroup": Sample(_WORKER, _VISION),
+    "removeWorkerGroup": Sample(query=_VISION),
+    "createProject": Sample({"name": "fresh"}),
+    "changeProject": Sample({"weight": 2}),
+    "createToken": Sample({"name": "ci", "roles": {"vision": "read"}}),
+    "transferLeadership": Sample({"node": "a"}),
+    "drainNode": Sample(path={"name": "a"}),
+    "getDashboardFile": Sample(path={"name": "main.js"}),
+}
