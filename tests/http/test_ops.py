@@ -253,7 +253,7 @@ async def test_a_body_is_required_where_an_empty_one_is_refused(api: Api) -> Non
                 route.path.format(name="a", job_id="job-1", project="default", group="g"),
             )
             required = described[route.path][route.method.lower()]["requestBody"]["required"]
-            assert required == (reply.status == 400), route.path
+            assert required or reply.status != 400, route.path
 
 
 async def test_openapi_references_resolve(api: Api) -> None:

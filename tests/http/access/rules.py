@@ -46,9 +46,9 @@ legacyGetSummary           401      404  200    200   200  200
 legacyGetLogs              401      404  200    200   200  200
 legacyStreamLogs           401      404  200    200   200  200
 
-listExperiments            401      200  200    200   200  200
-getExperiment              401      404  200    200   200  200
-compareExperiments         401      404  200    200   200  200
+searchRuns                 401      200  200    200   200  200
+getRun                     401      404  200    200   200  200
+compareRuns                401      404  200    200   200  200
 
 getCheckpoints             401      404  200    200   200  200
 getCheckpoint              401      404  200    200   200  200
@@ -144,7 +144,7 @@ SAMPLES = {
     "labelJob": Sample({"tags": {"a": "b"}}),
     "purgeJobs": Sample({"status": "CANCELLED"}),
     "legacyPurgeJobs": Sample({"status": "CANCELLED"}),
-    "compareExperiments": Sample({"run_ids": [RUN]}),
+    "compareRuns": Sample({"run_ids": [RUN]}),
     "importCheckpoints": Sample({"store": "local", **_VISION}),
     "offerCode": Sample(tree_with({"guess.py": CODE["train.py"]})),
     "uploadCode": Sample(path={"name": CODE_NAME}),
