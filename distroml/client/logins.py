@@ -44,6 +44,11 @@ class Renewal(Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         return f"Renewal({self.token_endpoint})"
 
+    @property
+    def wants_id_token(self) -> bool:
+        """An ID token is always addressed to the client, so any other audience means the access token."""
+        return self.audience == self.client_id
+
 
 class Login(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One cluster. Its token is sent to these URLs and no others."""

@@ -74,11 +74,16 @@ async def sign_in(
         revocation_endpoint=endpoints.revocation_endpoint or "",
     )
     form = {"client_id": renewal.client_id, "scope": provider["scopes"]}
-    if renewal.audience != renewal.client_id:
+    if not renewal.wants_id_token:
         form["audience"] = renewal.audience
     code = await ask(endpoints.device_authorization_endpoint, _DeviceCode, form=form)
     show(code.verification_uri_complete or code.verification_uri, code.user_code)
-    return _with_tokens(login, renewal, await _poll(renewal, code))
+    tokens = await _poll(renewal, code)
+    if renewal.wants_id_token and not tokens.id_token and tokens.refresh_token:
+        # RFC 8628 knows no ID tokens, and some providers (those built on OAuthLib) give the first with a refresh.
+        renewal = replace(renewal, refresh_token=tokens.refresh_token)
+        tokens = await _refresh(renewal)
+    return _with_tokens(login, renewal, tokens)
 
 
 def is_due(login: Login) -> bool:
@@ -90,13 +95,8 @@ async def renewed(login: Login) -> Login:
     """``login`` with a new token, or with the old one for as long as that is valid and no new one can be had."""
     renewal = login.renewal
     assert renewal is not None
-    form = {
-        "grant_type": "refresh_token",
-        "refresh_token": renewal.refresh_token,
-        "client_id": renewal.client_id,
-    }
     try:
-        return _with_tokens(login, renewal, await ask(renewal.token_endpoint, _Tokens, form=form))
+        return _with_tokens(login, renewal, await _refresh(renewal))
     except (Unauthorized, Unavailable) as error:
         if time.time() < renewal.expires_at:
             due_at = min(time.time() + RETRY_RENEWAL_S, renewal.expires_at)
@@ -116,6 +116,15 @@ async def revoke(renewal: Renewal) -> None:
             "client_id": renewal.client_id,
         }
         await ask(renewal.revocation_endpoint, object, form=form)
+
+
+async def _refresh(renewal: Renewal) -> _Tokens:
+    form = {
+        "grant_type": "refresh_token",
+        "refresh_token": renewal.refresh_token,
+        "client_id": renewal.client_id,
+    }
+    return await ask(renewal.token_endpoint, _Tokens, form=form)
 
 
 async def _poll(renewal: Renewal, code: _DeviceCode) -> _Tokens:
@@ -146,8 +155,7 @@ async def _poll(renewal: Renewal, code: _DeviceCode) -> _Tokens:
 
 
 def _with_tokens(login: Login, renewal: Renewal, tokens: _Tokens) -> Login:
-    """An ID token is always addressed to the client, so any other audience means the access token."""
-    id_token = tokens.id_token if renewal.audience == renewal.client_id else None
+    id_token = tokens.id_token if renewal.wants_id_token else None
     token, now = id_token or tokens.access_token, time.time()
     lifetime_s = _lifetime_s(token, now)
     renewal = replace(

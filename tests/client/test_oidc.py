@@ -79,6 +79,12 @@ async def test_a_code_that_is_not_confirmed(provider: Provider, error: str, said
         await sign_in(provider)
 
 
+async def test_an_id_token_that_comes_only_with_a_refresh(provider: Provider) -> None:
+    provider.id_token_at_first = False
+    login = await sign_in(provider)
+    assert jwt.decode(login.token or "", options={"verify_signature": False})["aud"] == CLIENT_ID
+
+
 async def test_a_provider_without_the_device_flow(provider: Provider) -> None:
     provider.discovery = {"device_authorization_endpoint": None}
     with pytest.raises(Unauthorized, match="does not offer the device flow"):

@@ -34,6 +34,7 @@ class Provider(FakeNode):
         self.polls: list[str] = []
         """The errors that polls get before the user has agreed."""
         self.refresh_tokens: set[str] = set()
+        self.id_token_at_first = True
         self.add_key()
 
     def settings(self, **changes: Any) -> OidcSettings:
@@ -110,7 +111,7 @@ class Provider(FakeNode):
             return {"error": "invalid_grant"}
         self.refresh_tokens.add(fresh := secrets.token_hex())
         return {
-            "id_token": self.token(),
+            "id_token": self.token() if self.id_token_at_first or "refresh_token" in form else None,
             "access_token": self.token(aud="api"),
             "refresh_token": fresh,
         }
