@@ -44,6 +44,8 @@ class Release(Struct, frozen=True, gc=False, kw_only=True):
     """The last time that a run gave up its slots because it was paused or preempted."""
 
     generation: int
+    index: int
+    """Where it is in the log."""
     step: int
     ran_s: float
     """For how long it had run by then, without earlier pauses."""

@@ -87,7 +87,9 @@ def _release_slots(state: ClusterState, context: Context, command: ReleaseSlots)
         status, why = S.QUEUED, job.preempted.reason
     if job.status is not S.RECOVERING and job.made_progress(command.step, context.at):
         job = replace(job, strikes=0, first_strike="", backoff_s=0.0)
-    release = Release(generation=command.generation, step=command.step, ran_s=command.ran_s)
+    release = Release(
+        generation=command.generation, index=context.index, step=command.step, ran_s=command.ran_s
+    )
     return moved(
         state, job, context, status, f"{why}; {command.kept}", outgoing=None, release=release
     )

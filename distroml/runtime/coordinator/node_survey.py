@@ -188,7 +188,7 @@ def _hosts(state: ClusterState, views: dict[str, NodeView]) -> tuple[Host, ...]:
     reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
     oldest = min((report.applied_index for report in reports.values()), default=state.index)
     released = {
-        job_id: job.change_index
+        job_id: job.release.index if job.release and job.admitted_at is None else job.change_index
         for job_id, job in state.jobs.items()
         if job.change_index > oldest and job.generation and job.status not in ADMITTED
     }

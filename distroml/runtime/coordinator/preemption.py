@@ -7,6 +7,7 @@ share and only from those above theirs, and the freed slots are kept for the wai
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
@@ -23,7 +24,6 @@ from distroml.projects import Project
 from distroml.runtime.coordinator.company import companies
 from distroml.runtime.coordinator.decisions import Decision, Turn
 from distroml.runtime.coordinator.facts import admitted_s
-from distroml.runtime.coordinator.placement import Host
 from distroml.runtime.coordinator.scheduler import FOREIGN, Head, Schedule
 from distroml.runtime.coordinator.worker_versions import by_version
 
@@ -68,8 +68,9 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
     plan = turn.schedule
     if not plan.heads or not any(one.project.preemption.enabled for one in plan.tenants.values()):
         return {}
+    pools = list(_pools(turn))
     for head, candidates, excess in islice(_attempts(turn), MAX_ATTEMPTS):
-        choices = (_victims(gap, candidates, excess) for gap in _gaps(turn, head))
+        choices = (_victims(gap, candidates, excess) for gap in _gaps(turn, head, pools))
         if victims := min((one for one in choices if one is not None), key=len, default=None):
             waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
             return {job.job_id: [_decision(job, waiter)] for job in victims}
@@ -121,19 +122,16 @@ def _is_within_share(plan: Schedule, head: Head) -> bool:
     return not head.by_quota and then.slots <= plan.shares[request.project]
 
 
-def _gaps(turn: Turn, head: Head) -> Iterator[_Gap]:
+def _gaps(turn: Turn, head: Head, pools: Iterable[tuple[Set[str], int]]) -> Iterator[_Gap]:
     """What the job lacks on each set of nodes that it could run on, once those have gone that are leaving anyway."""
     request, plan = head.request, turn.schedule
     leaving = (job for job in turn.active if job.project == request.project and _is_leaving(job))
     tenant = plan.tenants[request.project]
     used = tenant.used - sum(map(usage_of, leaving), Usage())
-    taken = _taken(turn)
-    for hosts in _pools(turn.survey.hosts):
-        free = 0 if head.behind else sum(max(0, host.slots - taken[host.node]) for host in hosts)
-        nodes = {host.node for host in hosts}
+    for nodes, free in pools:
         yield _Gap(
             nodes=nodes,
-            slots=request.least - free,
+            slots=request.least - (0 if head.behind else free),
             wanted=request.usage(request.least),
             project=tenant.project,
             used=used,
@@ -151,15 +149,42 @@ def _taken(turn: Turn) -> Counter[str]:
     return Counter(member.node for members in gangs for member in members)
 
 
-def _pools(hosts: Sequence[Host]) -> Iterator[list[Host]]:
-    """The sets of nodes on which one gang can run."""
-    groups = companies(hosts)
-    for alike in by_version(host for host in hosts if not host.closed).values():
+def _pools(turn: Turn) -> Iterator[tuple[Set[str], int]]:
+    """The sets of nodes on which one gang can run, each with the slots that are free or soon will be."""
+    groups, taken = companies(turn.survey.hosts), _taken(turn)
+    for alike in by_version(host for host in turn.survey.hosts if not host.closed).values():
         for group in groups:
-            yield [host for host in alike if host.node in group]
+            free = {
+                one.node: max(0, one.slots - taken[one.node]) for one in alike if one.node in group
+            }
+            yield free.keys(), sum(free.values())
 
 
 def _victims(
+    gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
+) -> list[Job] | None:
+    """The fewest jobs of the lowest priorities that close the gap; None if all of them do not.
+
+    A higher job that went in place of several lower ones would only preempt those next.
+    """
+    tiers: defaultdict[str, dict[int, int]] = defaultdict(dict)
+    for job in sorted(candidates, key=lambda job: job.spec.priority):
+        tiers[job.project].setdefault(job.spec.priority, len(tiers[job.project]))
+
+    def up_to(tier: int) -> list[Job] | None:
+        return _fewest(
+            gap,
+            [job for job in candidates if tiers[job.project][job.spec.priority] <= tier],
+            excess,
+        )
+
+    highest = max(map(len, tiers.values())) - 1
+    if not (found := up_to(highest)):
+        return found
+    return up_to(bisect_left(range(highest), True, key=lambda tier: up_to(tier) is not None))
+
+
+def _fewest(
     gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
 ) -> list[Job] | None:
     """As few jobs as close the gap, of which none could be spared; None if they cannot close it.
