@@ -32,6 +32,7 @@ from distroml.runtime.coordinator.reconciler import (
     reconcile,
     waiting_reasons,
 )
+from distroml.runtime.coordinator.storage_quota import full_projects
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 
 DIGEST = "d" * 64
@@ -203,6 +204,7 @@ class Scene:
             now,
             writing=frozenset(self.writing),
             write_failures=self.write_failures,
+            full=full_projects(self.log.state, self.log.state),
         )
         return reconcile(self.log.state, self.facts, now, self.settings)
 

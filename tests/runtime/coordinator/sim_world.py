@@ -11,6 +11,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Checkpoint, Generation, Job, JobStatus, NodeStatus
 from distroml.reports import NodeReport, WorkerFact
@@ -132,6 +133,13 @@ class World(Fleet):
             self.ended_by_request.add(job.job_id)
             self.log.ok(c.CancelJob(job_id=job.job_id, reason="cancelled"), at=self.wall_s)
 
+    def pause(self, index: int) -> None:
+        """A user pauses the ``index``-th active job, or resumes it if that was done before."""
+        for job in self._active(index):
+            self.log(
+                (ResumeJob if job.pause_requested else PauseJob)(job_id=job.job_id), at=self.wall_s
+            )
+
     def crash_agent(self, name: str, ticks: int) -> None:
         """The agent dies and comes back; its workers go on meanwhile, if that does not take too long."""
         sim = self.nodes[name]
@@ -193,6 +201,8 @@ class World(Fleet):
             sim.muted = sim.disk_full = sim.draining = False
             sim.lag_ticks = 0
         self.manifests_fail = self.holders_away = False
+        for job in self.state.active_jobs():
+            self.log(ResumeJob(job_id=job.job_id), at=self.wall_s)
 
     # --- one tick ---
 

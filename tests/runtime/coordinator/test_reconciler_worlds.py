@@ -5,7 +5,9 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from distroml.commands.projects import CreateProject
 from distroml.model import JobStatus
+from distroml.projects import DEFAULT_PROJECT, PreemptionPolicy, Project, Quota
 from distroml.spec import Checkpointing, Resources
 from tests.runtime.coordinator.sim_workers import digest_at
 from tests.runtime.coordinator.sim_world import World
@@ -16,6 +18,10 @@ MAX_TICKS = 3000
 
 _names = st.sampled_from(sorted(NODES))
 _index = st.integers(0, 9)
+_submits = st.tuples(
+    st.just("submit"), st.integers(1, 6), st.integers(-1, 1), st.integers(0, 3), st.integers(0, 2)
+)
+_pauses = st.tuples(st.just("pause"), _index)
 _faults = st.one_of(
     st.tuples(st.just("run"), st.integers(1, 25)),
     st.tuples(st.just("crash_worker"), _index),
@@ -38,13 +44,7 @@ _faults = st.one_of(
     st.tuples(st.just("shut_down"), _names),
     st.tuples(st.just("crash_agent"), _names, st.integers(1, 90)),
     st.tuples(st.just("haunt"), st.integers(1, 40)),
-    st.tuples(
-        st.just("submit"),
-        st.integers(1, 6),
-        st.integers(-1, 1),
-        st.integers(0, 3),
-        st.integers(0, 2),
-    ),
+    _submits,
     st.tuples(st.just("stop"), _index),
     st.tuples(st.just("cancel"), _index),
 )
@@ -87,12 +87,14 @@ def _submit(
     world: World, workers: int, priority: int = 0, *, fewer: int = 0, spares: int = 0
 ) -> None:
     number = len(world.state.jobs) + 1
+    projects = list(world.state.projects) or [DEFAULT_PROJECT]
     world.submit(
         f"job-{number}",
         resources=Resources(
             workers=workers, min_workers=max(1, workers - fewer) if fewer else None, spares=spares
         ),
         priority=priority,
+        project=projects[number % len(projects)],
         steps=STEPS,
         max_restarts=3,
         checkpointing=Checkpointing(enabled=number % 3 != 0, every_n_steps=6),
@@ -207,3 +209,46 @@ def test_an_agent_that_comes_back_in_time_finds_its_workers_and_training_never_n
     world.run_until_over(MAX_TICKS)
     job = world.state.jobs["job-1"]
     assert (job.status, job.restarts, job.incidents) == (JobStatus.COMPLETED, 0, ()), job.incidents
+
+
+def _shared_world() -> World:
+    world = World(NODES)
+    policy = PreemptionPolicy(by_priority=True, over_share=True, min_run_s=0)
+    world.log.ok(CreateProject(project=Project(name="speech", weight=2, preemption=policy)))
+    quota = Quota(slots=6, running_jobs=2)
+    world.log.ok(CreateProject(project=Project(name="vision", quota=quota, preemption=policy)))
+    _submit(world, 4)
+    return world
+
+
+@settings(max_examples=15, deadline=None)
+@given(st.lists(st.tuples(_pauses | _submits, st.integers(0, 8), _faults), max_size=10))
+def test_jobs_that_are_paused_and_preempted_among_faults_end_rightly(
+    story: list[tuple[tuple[object, ...], int, tuple[object, ...]]],
+) -> None:
+    world = _shared_world()
+    for request, ticks, fault in story:
+        _inflict(world, request)
+        world.run(ticks)
+        _inflict(world, fault)
+        world.tick()
+    world.heal()
+    world.run_until_over(MAX_TICKS)
+    _check_end(world)
+
+
+@settings(max_examples=15, deadline=None)
+@given(
+    st.lists(st.tuples(st.integers(0, 12), _pauses | _submits | st.just(("depose",))), max_size=10)
+)
+def test_pauses_and_preemptions_are_no_incidents_whoever_leads(
+    story: list[tuple[int, tuple[object, ...]]],
+) -> None:
+    world = _shared_world()
+    for ticks, request in story:
+        world.run(ticks)
+        _inflict(world, request)
+    world.heal()
+    world.run_until_over(MAX_TICKS)
+    _check_end(world)
+    assert [job.incidents for job in world.state.jobs.values() if job.incidents] == []
