@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 from distroml.cli import progress
-from distroml.model import ACTIVE, STOPPED, TERMINAL, WAITING, JobStatus, NodeStatus
+from distroml.model import STOPPED, TERMINAL, WAITING, JobStatus, NodeStatus
 
 ROOT = Path(__file__).parent.parent
-DASHBOARD = (ROOT / "distroml/http/static/main.js").read_text()
+DASHBOARD = (ROOT / "distroml/http/static/model.js").read_text()
 PICTURE = (ROOT / "docs/architecture/coordinator.md").read_text().split("```")[1]
 SHOWN = {*JobStatus, STOPPED}
 """How a job stands or has ended."""
@@ -17,7 +17,7 @@ SHOWN = {*JobStatus, STOPPED}
 
 def _in_dashboard(name: str) -> list[str]:
     """The words in capitals of a constant of the dashboard."""
-    found = re.search(rf"^const {name} = ([\[{{].*?[\]}}]);$", DASHBOARD, re.MULTILINE | re.DOTALL)
+    found = re.search(rf"\bconst {name} = ([\[{{].*?[\]}}]);$", DASHBOARD, re.MULTILINE | re.DOTALL)
     assert found, f"the dashboard has no constant {name}"
     return re.findall(r"\b[A-Z]{4,}\b", found.group(1))
 
@@ -26,8 +26,7 @@ def test_the_dashboard_has_a_colour_for_each_status() -> None:
     assert set(_in_dashboard("TONE")) == {*SHOWN, *NodeStatus}
 
 
-def test_the_dashboard_knows_which_jobs_are_active() -> None:
-    assert set(_in_dashboard("ACTIVE")) == ACTIVE
+def test_the_dashboard_knows_which_jobs_have_ended_or_wait() -> None:
     assert set(_in_dashboard("DONE")) == TERMINAL
     assert set(_in_dashboard("WAITS")) == WAITING
 

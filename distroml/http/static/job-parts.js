@@ -1,0 +1,186 @@
+// The parts of a job's page that only show what they are given.
+
+import { el } from "./dom.js";
+import { bytes, capital, count, dateAndTime, duration, figure, joined, now, plural, timeOfDay } from "./format.js";
+import { TONE, isDone, isWaiting, metricsOf, standing } from "./model.js";
+import { card, empty, labels, note, pill, progressBar, spacer, table } from "./widgets.js";
+
+const MAX_EVENTS = 300;
+const PHASE_TONE = { TRAINING: "go", FAILED: "bad", EXITED: "bad", FINISHED: "ok" };
+
+export function heading(job, buttons) {
+  return el(
+    "div",
+    { class: "pad stack tight" },
+    el("div", { class: "row" }, el("h1", {}, job.name), pill(standing(job)), spacer(), buttons),
+    el("p", { class: isWaiting(job) ? "notice" : "soft", "aria-live": "polite" }, job.reason),
+    job.spec.script && el("pre", { class: "command", "aria-label": "Command" }, job.spec.script),
+    job.notes && el("p", { class: "notes" }, job.notes),
+    labels(job),
+    el("div", { class: "soft mono" }, joined(`project ${job.project}`, job.job_id, job.run_id)),
+    !isEndless(job) && progressBar(job),
+  );
+}
+
+const isEndless = (job) => Boolean(job.spec.script) && !job.total_steps;
+
+/** A script tells neither epochs nor samples, saves by itself, and need not say how many steps it has. */
+export function tiles(job) {
+  const { script } = job.spec;
+  const { loss, throughput, accuracy } = job.metrics;
+  const saved = job.checkpoints.newest_step;
+  const all = [
+    ["Step", count(job.step), job.total_steps ? ` of ${count(job.total_steps)}` : null],
+    !script && ["Epoch", job.epoch],
+    ["Loss", figure(loss)],
+    !script && ["Samples/s", figure(throughput)],
+    accuracy !== undefined && ["Accuracy", figure(accuracy)],
+    ["Generation", job.generation],
+    ["Restarts", job.restarts],
+    script ? job.workers.length && standbyTile(job) : ["Checkpoint", saved === null ? "none" : count(saved)],
+    timeTile(job),
+  ];
+  const tile = ([name, value, more]) =>
+    el("div", {}, el("dt", {}, name), el("dd", {}, value, el("span", { class: "more" }, more)));
+  return el("dl", { class: "tiles num" }, all.filter(Boolean).map(tile));
+}
+
+function timeTile(job) {
+  const since = (time, end = now()) => duration(time && Math.max(0, end - Date.parse(time)) / 1000);
+  if (isDone(job)) return ["Took", since(job.started_at, Date.parse(job.finished_at) || now())];
+  if (isWaiting(job)) return ["Waiting since", dateAndTime(job.changed_at)];
+  return isEndless(job) ? ["Running for", since(job.started_at)] : ["Time left", duration(job.eta_s)];
+}
+
+function standbyTile(job) {
+  if (!job.spec.standby) return ["Standby", "off"];
+  const ready = job.workers.filter((worker) => worker.standby?.ready);
+  const memory = ready.reduce((sum, worker) => sum + worker.standby.memory_bytes, 0);
+  return ["Standby ready", `${ready.length} of ${job.workers.length}`, memory ? ` ${bytes(memory)}` : null];
+}
+
+export function workers(job) {
+  if (!job.workers.length)
+    return empty(isDone(job) ? "The run is over; its workers have ended." : "No workers are assigned.");
+  const standbyOf = ({ standby }) => {
+    if (!standby) return job.spec.standby ? "–" : "off";
+    return standby.ready ? [pill("ready", "ok"), ` ${bytes(standby.memory_bytes)}`] : pill("starting", "warn");
+  };
+  const columns = [
+    ["Rank", (worker) => worker.rank],
+    ["Node", (worker) => worker.node],
+    ["Process", (worker) => worker.pid ?? "–", "right"],
+    ["Phase", (worker) => pill(worker.phase, PHASE_TONE[worker.phase] ?? "")],
+    job.spec.script && ["Standby", standbyOf, "nowrap"],
+    ["Step", (worker) => count(worker.step), "right"],
+  ];
+  return table("Workers", columns, job.workers);
+}
+
+export function files(job, page, path) {
+  if (!page.files.length)
+    return card(
+      "Files",
+      null,
+      empty(isDone(job) ? "The script left no files." : "Files appear when the script has finished writing them."),
+    );
+  const nameOf = (file) => {
+    if (file.type === "directory") return `${file.path}/`;
+    if (file.type === "link") return `${file.path} → ${file.link}`;
+    const href = `${path}/files/${file.path.split("/").map(encodeURIComponent).join("/")}`;
+    return el("a", { href, download: true, class: "accent" }, file.path);
+  };
+  const columns = [
+    ["Path", nameOf, "mono text"],
+    ["Size", (file) => (file.type === "file" ? bytes(file.size_bytes) : "–"), "right"],
+    ["Written", (file) => (file.modified_at ? dateAndTime(file.modified_at) : "–"), "right soft"],
+  ];
+  const total = `${plural(page.total_files, "file")}, ${bytes(page.size_bytes)}`;
+  const more = page.next_cursor && `the first ${page.files.length} are shown; 'distroml files ${job.job_id}' lists all`;
+  return card("Files", note(joined(total, more)), table("Files", columns, page.files));
+}
+
+export function timeline(job, checkpoints, incidents) {
+  const events = [...checkpoints.map(checkpointEvent), ...incidents.flatMap(incidentEvents), ...lifeEvents(job)]
+    .filter((event) => event?.at)
+    .sort((a, b) => b.at.localeCompare(a.at));
+  const item = ({ at, tone = "", text, more }) =>
+    el(
+      "li",
+      {},
+      el("span", { class: `dot ${tone}` }),
+      el("div", {}, el("p", {}, text), note(more)),
+      el("time", { class: "small soft num nowrap", datetime: at, title: at }, timeOfDay(at)),
+    );
+  return el("ol", { class: "timeline" }, events.slice(0, MAX_EVENTS).map(item));
+}
+
+function checkpointEvent(checkpoint) {
+  const sound = checkpoint.status === "COMMITTED";
+  return {
+    at: checkpoint.committed_at,
+    tone: sound ? "ok" : "bad",
+    text: `Checkpoint of step ${count(checkpoint.step)} ${sound ? "committed" : `is corrupt: ${checkpoint.reason}`}`,
+    more: `${bytes(checkpoint.size_bytes)} in ${plural(checkpoint.shards, "shard")}`,
+  };
+}
+
+function incidentEvents(incident) {
+  const { total, ...phases } = incident.phases_ms;
+  const collateral = incident.collateral.length && `collateral ranks ${incident.collateral.join(", ")}`;
+  const repeated = incident.steps_lost !== null && `${plural(incident.steps_lost, "step")} done again`;
+  const times = Object.entries(phases).map(([phase, ms]) => `${phase} ${duration(ms / 1000)}`);
+  return [
+    {
+      at: incident.observed_at,
+      tone: "bad",
+      text: capital(incident.reason),
+      more: joined(incident.cause.error, collateral),
+    },
+    {
+      at: incident.recovered_at,
+      tone: "warn",
+      text: `Recovered as generation ${incident.next_generation} in ${duration(total / 1000)}`,
+      more: joined(repeated, times.join(", ")),
+    },
+  ];
+}
+
+function lifeEvents(job) {
+  const generation = job.current_generation;
+  const source = (step) => (step === null ? "from scratch" : `from the checkpoint of step ${count(step)}`);
+  return [
+    generation && {
+      at: generation.formed_at,
+      text: capital(generation.reason || `generation ${generation.number} formed`),
+      more: !job.spec.script && source(generation.checkpoint_step),
+    },
+    { at: job.started_at, text: "Started" },
+    { at: job.finished_at, tone: TONE[job.status], text: `${capital(standing(job).toLowerCase())}: ${job.reason}` },
+    { at: job.created_at, text: "Submitted" },
+  ];
+}
+
+export function result(job) {
+  if (!job.result) return null;
+  const { state_digest: digest, checkpoint_step: step, duration_s: seconds } = job.result;
+  const state = [
+    ["State digest", digest],
+    ["Final checkpoint", step === null ? "none" : `step ${count(step)}`],
+  ];
+  const metrics = Object.entries(metricsOf(job.result)).map(([name, value]) => [name, figure(value)]);
+  const rows = [...(job.spec.script ? [] : state), ["Duration", duration(seconds)], ...metrics];
+  const columns = [
+    ["Name", ([name]) => name],
+    ["Value", ([, value]) => value, "mono text"],
+  ];
+  return card("Result", null, table("Result", columns, rows));
+}
+
+export const specification = (job) =>
+  el(
+    "details",
+    { class: "card" },
+    el("summary", {}, "Specification"),
+    el("pre", { class: "pad" }, JSON.stringify(job.spec, null, 2)),
+  );
