@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test check sim soak chaos golden fuzz format bench clean network-tools
+.PHONY: help venv demo test check sim soak chaos golden fuzz format bench clean network-tools chromium
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -21,6 +21,7 @@ FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt
+APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -32,7 +33,7 @@ venv: $(STAMP) ## make the environment in .venv with all pinned packages
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
 
-test: check $(FRAMEWORKS_STAMP) network-tools ## all checks, then all tests, in JOBS processes
+test: check $(FRAMEWORKS_STAMP) network-tools chromium ## all checks, then all tests, in JOBS processes
 	@echo "All tests take about 25 minutes on 2 cores; the quick ones come first."
 	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
@@ -68,13 +69,22 @@ clean: ## remove what runs and tools left (the environment stays)
 	@rm -rf .demo .fuzz chaos-runs .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench-results build *.egg-info
 	@find distroml tests bench chaos examples -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
 
+# $(call apt-install,PACKAGES,TEST): as root with apt, installs the packages unless the test finds them.
+define apt-install
+@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! { $(2); } >/dev/null; then \
+  echo "Installing $(1) for tests ..."; \
+  { $(APT_INSTALL) $(1) || { apt-get update -qq && $(APT_INSTALL) $(1); }; } >/dev/null 2>&1 \
+  || echo "$(1) could not be installed: some tests cannot run." >&2; \
+fi
+endef
+
 # Faults of the network and the tests with a proxy need these, and root; without them they are skipped, and chaos leaves them out.
 network-tools:
-	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! { command -v ip && command -v tc && command -v nft && { command -v nginx || [ -d /run/systemd/system ]; }; } >/dev/null; then \
-	  echo "Installing $(NETWORK_TOOLS) for tests of the network ..."; \
-	  { apt-get install -y -qq $(NETWORK_TOOLS) || { apt-get update -qq && apt-get install -y -qq $(NETWORK_TOOLS); }; } >/dev/null 2>&1 \
-	  || echo "$(NETWORK_TOOLS) could not be installed: the tests that need them are skipped." >&2; \
-	fi
+	$(call apt-install,$(NETWORK_TOOLS),command -v ip && command -v tc && command -v nft && { command -v nginx || [ -d /run/systemd/system ]; })
+
+# Without it the tests of the dashboard are skipped, or fail where REQUIRE_CHROMIUM is set.
+chromium:
+	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
 
 # torch goes first: it is most of the work, and the rest then cannot pull another build of it.
 $(STAMP): pyproject.toml constraints.txt

@@ -46,15 +46,21 @@ pytestmark = pytest.mark.skipif(NGINX is None, reason="needs nginx (Debian: ngin
 
 @pytest.fixture
 async def proxy(api: Api, tmp_path: Path) -> AsyncIterator[str]:
-    """The URL at which nginx passes on to ``api``, with all its defaults."""
+    async with proxied(api.base, tmp_path) as url:
+        yield url
+
+
+@contextlib.asynccontextmanager
+async def proxied(node_url: str, folder: Path) -> AsyncIterator[str]:
+    """The URL at which nginx passes on to a node, with all its defaults."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    file = tmp_path / "nginx.conf"
-    file.write_text(CONFIGURATION.format(folder=tmp_path, port=port, node=api.base))
+    file = folder / "nginx.conf"
+    file.write_text(CONFIGURATION.format(folder=folder, port=port, node=node_url))
     assert NGINX is not None
     nginx = await asyncio.create_subprocess_exec(
-        NGINX, "-p", str(tmp_path), "-e", str(tmp_path / "error.log"), "-c", str(file)
+        NGINX, "-p", str(folder), "-e", str(folder / "error.log"), "-c", str(file)
     )
     try:
         async with asyncio.timeout(WAIT_S):
@@ -63,7 +69,7 @@ async def proxy(api: Api, tmp_path: Path) -> AsyncIterator[str]:
                     _, writer = await asyncio.open_connection("127.0.0.1", port)
                     writer.close()
                     break
-                assert nginx.returncode is None, (tmp_path / "error.log").read_text()
+                assert nginx.returncode is None, (folder / "error.log").read_text()
                 await asyncio.sleep(0.01)
         yield f"http://127.0.0.1:{port}"
     finally:
