@@ -32,6 +32,8 @@ _PARTS: Final = frozenset(
         "resources.workers",
         "resources.min_workers",
         "resources.nodes",
+        "resources.memory_bytes",
+        "resources.cpus",
         "checkpointing.store",
         "checkpointing.replicas",
     }

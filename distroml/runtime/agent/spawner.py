@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.host import open_files
-from distroml.levels import FIRST, as_of, beyond
+from distroml.levels import FIRST, NEWEST, as_of, beyond, sparing
 from distroml.runtime.agent.other_versions import end_other_versions
 from distroml.runtime.control.framing import BadFrame, read_messages
 from distroml.runtime.control.host_clock import clock_environment
@@ -179,8 +179,8 @@ class Spawner:
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         env = {} if plan.spec.script else variables_of(plan.spec.env)
-        # The forkserver may be one that an earlier version started, which knows fewer fields.
-        plan = msgspec.structs.replace(plan, spec=as_of(self._level, plan.spec))
+        if self._level < NEWEST:  # an earlier version started it, which knows fewer fields
+            plan = msgspec.structs.replace(plan, spec=sparing(_up_to(self._level, plan.spec)))
         spawn = Spawn(plan=plan, env=env)
         if self._sandboxes is not None:
             spawn = _sealed(spawn, self._sandboxes.plan_path(plan.worker))

@@ -60,6 +60,7 @@ class Sandboxes:
     def open(self) -> None:
         """Close the node's directories to all users, and make what all runs share."""
         for directory in (self._data, self._store):
+            directory.mkdir(parents=True, exist_ok=True)
             directory.chmod(_PRIVATE)
         _make(self._memory, _PRIVATE)
         _make(self.control_path.parent, _READABLE)

@@ -9,7 +9,13 @@ import pytest
 from distroml.config.checked import load
 from distroml.config.sources import unknown_variables
 from distroml.errors import ConfigError, InvalidSpec
-from distroml.runtime.environments.secrets import MAX_SECRET_BYTES, look_up, secrets_of
+from distroml.runtime.environments.secrets import (
+    MAX_SECRET_BYTES,
+    directory_of,
+    look_up,
+    look_up_for,
+    secrets_of,
+)
 from tests.runtime.environments.plans import plan_of
 
 
@@ -43,6 +49,18 @@ def test_a_file_that_cannot_be_a_variable_is_named(
     assert look_up(tmp_path, ["TOKEN"], {}) == {}
     with pytest.raises(InvalidSpec, match=f"node 'a' cannot use its secret TOKEN: it {told}"):
         secrets_of(plan_of(tmp_path, secrets=("TOKEN",)))
+
+
+@pytest.mark.parametrize(
+    ("project", "found"),
+    [("default", {"A": "top", "B": "variable"}), ("vision", {"A": "own"}), ("speech", {})],
+)
+def test_a_project_has_its_own_only(tmp_path: Path, project: str, found: dict[str, str]) -> None:
+    (tmp_path / "projects/vision").mkdir(parents=True)
+    (tmp_path / "projects/vision/A").write_text("own")
+    (tmp_path / "A").write_text("top")
+    plan = plan_of(directory_of(tmp_path, project), project=project, secrets=("A", "B", "PROJECTS"))
+    assert look_up_for(plan, {"DISTROML_SECRET_B": "variable"}) == found
 
 
 def test_a_node_does_not_start_with_a_directory_that_is_not_there(tmp_path: Path) -> None:
