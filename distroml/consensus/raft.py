@@ -178,7 +178,7 @@ class RaftNode:
 
     @property
     def leader(self) -> str | None:
-        return None if self._core is None or self._trouble else self._core.leader
+        return None if self._core is None or self.trouble else self._core.leader
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -192,7 +192,7 @@ class RaftNode:
     @property
     def is_leader(self) -> bool:
         """Whether this node considers itself leader and its disk is neither failing nor hung."""
-        return self._core is not None and self._core.role is Role.LEADER and not self._trouble
+        return self._core is not None and self._core.role is Role.LEADER and not self.trouble
 
     @property
     def commit_index(self) -> int:
@@ -208,7 +208,12 @@ class RaftNode:
         return self._failure
 
     @property
-    def _trouble(self) -> str:
+    def snapshot_error(self) -> str:
+        return "" if self._core is None else self._core.raft.snapshot_error
+
+    @property
+    def trouble(self) -> str:
+        """Why this node takes no part now; empty while it is healthy."""
         if self._failure or self._sync.trouble:
             return self._failure or self._sync.trouble
         if self._core is None:
@@ -217,7 +222,7 @@ class RaftNode:
 
     def status(self) -> RaftStatus:
         """The current status. Never raises; before `start` the node is reported as unhealthy."""
-        trouble = self._trouble
+        trouble = self.trouble
         if self._core is None:
             return RaftStatus(name=self.name, healthy=False, reason=trouble)
         core, raft = self._core, self._core.raft
@@ -250,7 +255,7 @@ class RaftNode:
         leadership is lost the entry may or may not be committed, so the proposer must retry under
         the same identity.
         """
-        if self._core is None or self._trouble:
+        if self._core is None or self.trouble:
             raise NotLeader(None)
         self._core.check_append(entry)
         full = self._submission_bytes + len(entry) > MAX_SUBMISSION_BYTES
@@ -270,7 +275,7 @@ class RaftNode:
         Returns that index. Works on any node; a follower asks the leader. Raises NotLeader where no
         leader could confirm, TimeoutError after `timeout_s`.
         """
-        if self._core is None or self._trouble:
+        if self._core is None or self.trouble:
             raise NotLeader(None)
         token, answer = self._reads.ask()
         self._post(partial(self._core.request_read, token))
@@ -399,7 +404,7 @@ class RaftNode:
         if awaits != self._awaits:
             self._awaits = awaits
             logger.info("%s: %s", self.name, awaits or "this voter takes part in elections")
-        trouble = self._trouble
+        trouble = self.trouble
         role = Role.FOLLOWER if trouble or self._core is None else self._core.role
         facts = (role, self.term, self.leader, not trouble)
         if facts == self._published:
