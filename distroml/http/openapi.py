@@ -36,6 +36,20 @@ Every node answers alike; a write sent to any of them goes through the replicate
   can be resumed at any node. A reader that does not keep up is closed with code 1013 and may resume.
 """
 _BYTES = {BYTES_TYPE: {"schema": {"type": "string", "format": "binary"}}}
+_EVENT = {
+    "description": "One Server-Sent Event; its id is a cursor",
+    "type": "object",
+    "required": ["data"],
+    "properties": {
+        "event": {"type": "string"},
+        "id": {"type": "string"},
+        "data": {
+            "type": "string",
+            "contentMediaType": JSON_TYPE,
+            "contentSchema": {"$ref": _REF.format(name="StreamMessage")},
+        },
+    },
+}
 _PATH_PARAMETERS: dict[str, Any] = {
     "job_id": Annotated[str, Meta(pattern=JOB_ID_PATTERN)],
     "step": Annotated[int, Meta(ge=0)],
@@ -171,8 +185,7 @@ def _answer(answer: Answer, schema_of: dict[str, Any]) -> dict[str, Any]:
     if answer.body is not None:
         shown["content"] = {answer.content_type: {"schema": schema_of[_key(answer.body)]}}
     elif answer.content_type == "text/event-stream":
-        schema = {"$ref": _REF.format(name="StreamMessage")}
-        shown["content"] = {answer.content_type: {"schema": schema}}
+        shown["content"] = {answer.content_type: {"schema": _EVENT}}
     elif answer.content_type == BYTES_TYPE:
         shown["content"] = _BYTES
     elif answer.content_type != JSON_TYPE:

@@ -67,7 +67,10 @@ def _operation(one: dict[str, Any]) -> dict[str, Any]:
         for kind, content in answer.get("content", {"": {"schema": {}}}).items():
             # Which errors there are may change; that they are problem documents may not.
             when = "errors" if kind == PROBLEM_TYPE else status
-            answers[f"{when} {kind}".strip()] = bare(content["schema"])
+            schema = content["schema"]
+            if kind == "text/event-stream":
+                schema = schema["properties"]["data"]["contentSchema"]
+            answers[f"{when} {kind}".strip()] = bare(schema)
     takes = {"properties": fields, "required": required}
     return {"id": one["operationId"], "takes": takes, "answers": answers}
 
