@@ -26,6 +26,8 @@ SILENCE_S = 50.0
 """Nodes send something every 20 s, and proxies give up after 60 s."""
 MAX_EVENT_BYTES = 4 * 1024 * 1024
 EVENT_STREAM_TYPE = "text/event-stream"
+OPENED: dict[str, Any] = {}
+"""Comes before the events, as soon as the node has accepted the stream."""
 
 
 def library() -> ModuleType:
@@ -51,6 +53,7 @@ async def websocket_events(
         async with session.ws_connect(
             url, params=query, heartbeat=PING_S, max_msg_size=MAX_EVENT_BYTES
         ) as socket:
+            yield OPENED
             async for message in socket:
                 if message.type is not aiohttp.WSMsgType.TEXT:
                     raise aiohttp.ClientPayloadError(f"the stream broke: {message.data}")
@@ -75,6 +78,7 @@ async def plain_events(
             raise aiohttp.ClientResponseError(
                 response.request_info, (), status=response.status, message="no stream of events"
             )
+        yield OPENED
         try:
             async for data in data_of_events(response.content.iter_any()):
                 yield msgspec.json.decode(data)

@@ -7,6 +7,7 @@ bounded times and sizes. aiohttp is imported with the first call: it costs more 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import secrets
 import time
@@ -29,6 +30,7 @@ from distroml.client.responses import Json as Json
 from distroml.client.streams import (
     CONNECT_TIMEOUT_S,
     MAX_EVENT_BYTES,
+    OPENED,
     NoWebSocket,
     library,
     plain_events,
@@ -50,6 +52,8 @@ IDLE_TIMEOUT_S = 6.0
 RESUME_PAUSE_S = 0.05
 """Minimum time between two connections of a stream, so that a node which drops it at once is not
 flooded."""
+STREAM_HELD_S = 2.0
+"""A stream that was open this long has worked, even without an event. Nodes end it when its token expires."""
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 END_EVENT = "end"
 UPLOAD_TIMEOUT_S = 4 * 3600.0
@@ -254,10 +258,13 @@ class Transport:
         failover = self._failover(persist=True)
         while (attempt := failover.next(_now())) is not None:
             await asyncio.sleep(attempt.wait_s)
-            why, delivered = "the stream closed before its end event", False
+            why, delivered, opened_s = "the stream closed before its end event", False, math.inf
             try:
                 async with aclosing(self._events(attempt, job_path, cursor, types)) as events:
                     async for event in events:
+                        if event is OPENED:
+                            opened_s = _now()
+                            continue
                         cursor = event.get("cursor", cursor)
                         delivered = True
                         self._preferred = failover.index
@@ -276,7 +283,8 @@ class Transport:
                 why = f"HTTP {error.status}"
             except (aiohttp.ClientError, OSError) as error:
                 why = causes.of_error(error, attempt.url)
-            if delivered:  # counted from the break, since a job may have been quiet for hours
+            if delivered or _now() - opened_s >= STREAM_HELD_S:
+                # Counted from the break, since a job may have been quiet for hours.
                 failover.renew(_now() + self.timeout_s)
             failover.failed(why, reached=True)
             await asyncio.sleep(RESUME_PAUSE_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import threading
 from typing import Any
 
@@ -248,6 +249,17 @@ async def test_a_stream_goes_on_however_long_it_was_quiet(monkeypatch: pytest.Mo
         await anext(stream)
         monkeypatch.setattr("distroml.client.transport._now", lambda: 3600.0)
         assert [event async for event in stream] == [END]
+
+
+async def test_a_stream_is_resumed_although_it_never_had_an_event(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("distroml.client.transport._now", itertools.count(step=20).__next__)
+    async with (
+        fake_nodes(events(), events(END)) as (a, b),
+        AsyncClient([a.url, b.url], timeout_s=30) as client,
+    ):
+        assert [event async for event in client.stream("job-1")] == [END]
 
 
 async def test_a_stream_passes_over_nodes_that_cannot_serve() -> None:
