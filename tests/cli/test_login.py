@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from distroml.client.code.selection import Reason, select
 from tests.cli.conftest import Cli, Result, finish, program
 from tests.fake_nodes import Answer, FakeNode, problem, says
 
@@ -84,6 +85,13 @@ def test_an_open_or_damaged_file_is_refused(cli: Cli, login: Cli, serve: Serve, 
     file.chmod(0o600)
     file.write_text(file.read_text()[:-9])
     assert "is damaged" in cli("jobs", "--url", node.url).err
+
+
+def test_the_file_is_never_shipped_with_code(login: Cli, serve: Serve, file: Path) -> None:
+    login(serve(accepting("secret")), "secret")
+    found = select(file.parent, 100)
+    assert found.left_out == {file.name: Reason.LOGIN}
+    assert file.name not in [entry.path for entry in found.files]
 
 
 def test_allowing_http_is_remembered(

@@ -17,6 +17,7 @@ from distroml.client.code.ignoring import (
     ignored_from_above,
     read_from_gitignore,
 )
+from distroml.client.logins import CredentialsFile
 from distroml.trees import Entry
 
 _VERSION_CONTROL: Final = frozenset({".git", ".hg", ".jj", ".svn"})
@@ -46,6 +47,7 @@ class Reason(StrEnum):
     CACHE = "cache"
     STATE = "state of an earlier run, from which this one would resume"
     NODE = "data of a node"
+    LOGIN = "your saved tokens"
     BROKEN_LINK = "link that leads nowhere or in a circle"
     SPECIAL = "socket, pipe or device"
 
@@ -103,6 +105,8 @@ class _Walk:
         self._max_entries = max_entries
         own = root / IGNORE_FILE
         self._patterns = Patterns(own) if own.exists() else None
+        logins = CredentialsFile.of_user().path  # notebooks often run in the home directory
+        self._logins = logins.stat() if os.path.exists(logins) else None
 
     def directory(self, prefix: str, scope: _Scope) -> None:
         if scope.excluded and not os.access(self._root / prefix, os.R_OK | os.X_OK):
@@ -186,7 +190,9 @@ class _Walk:
             )
 
     def _file(self, path: str, status: os.stat_result) -> None:
-        if stat.S_ISREG(status.st_mode):
+        if self._logins and os.path.samestat(status, self._logins):
+            self.found.left_out[path] = Reason.LOGIN
+        elif stat.S_ISREG(status.st_mode):
             executable = bool(status.st_mode & stat.S_IXUSR)
             self.found.files.append(
                 Entry(path=path, size_bytes=status.st_size, executable=executable)
