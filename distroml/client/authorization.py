@@ -18,7 +18,7 @@ _REFUSALS = frozenset({401, 403, 429})
 
 
 class Throttled(Exception):
-    """A 429: the request may be repeated after a wait. Whoever gives up raises ``refusal``."""
+    """Refused for now, as with a 429: the request may be repeated after a wait. Whoever gives up raises ``refusal``."""
 
     def __init__(self, refusal: DistroMLError, retry_after_s: float) -> None:
         super().__init__(refusal.detail)
@@ -42,7 +42,11 @@ def authorizing(target: Target) -> ClientMiddlewareType:
             refusal = TooManyRequests(error.detail, field=error.field, **error.extra)
             raise Throttled(refusal, retry_after_s_of(response.headers))
         if isinstance(error, Unauthorized):
-            raise Unauthorized(_explained(error, target, sent=bool(token)), **error.extra)
+            error = Unauthorized(_explained(error, target, sent=bool(token)), **error.extra)
+            if target.token and await target.token.current() not in (None, token):
+                raise Throttled(
+                    error, 0.0
+                )  # it expired during a long request, and there is a new one
         raise error
 
     return authorize

@@ -109,6 +109,24 @@ async def test_a_401_says_which_token_was_sent(ask: Ask, monkeypatch: pytest.Mon
             await ask(AsyncClient(server.url))
 
 
+async def test_a_token_that_was_replaced_during_a_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "token"
+    file.touch(0o600)
+    file.write_text("old")
+    monkeypatch.setenv("DISTROML_TOKEN_FILE", str(file))
+
+    async def expires(request: web.Request) -> web.StreamResponse:
+        file.write_text("new")
+        return await problem("unauthorized", 401, "It has expired.")(request)
+
+    node = Node(expires)
+    async with fake_nodes(node) as (server,), AsyncClient(server.url) as client:
+        await client.jobs()
+    assert node.sent == ["Bearer old", "Bearer new"]
+
+
 async def test_arguments_win_over_variables_and_those_over_the_login(tmp_path: Path) -> None:
     environ, file = {"XDG_CONFIG_HOME": str(tmp_path)}, tmp_path / "token"
     async with CredentialsFile.of_user(environ).editing() as logins:
