@@ -51,8 +51,6 @@ class ExternalWorker(Struct, frozen=True, gc=False, kw_only=True):
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
     registered_by: str = ""
     status: WorkerStatus = WorkerStatus.ALIVE
-    generation: int = 0
-    """The one that it belongs to; 0: none."""
     replaced: str = ""
     """The session before it, whose registration may still be on its way a second time."""
 
@@ -94,6 +92,10 @@ class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
     generation: int = 1
     reason: str = "the group was made"
     """Why this generation began."""
+    vacant: tuple[int, ...]
+    """Ranks that have not registered for this generation."""
+    lost: tuple[int, ...] = ()
+    """Ranks of this generation that are dead or have left."""
     progressed: bool = False
     """This generation has completed a round or a checkpoint, so a newcomer could not catch up with it."""
     rounds: int = 0
@@ -112,17 +114,9 @@ class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
         """Whether no worker lives."""
         return all(one.status is not WorkerStatus.ALIVE for one in self.workers.values())
 
-    def members(self) -> dict[int, ExternalWorker]:
-        """The workers of the current generation, by rank."""
-        return {
-            rank: one for rank, one in self.workers.items() if one.generation == self.generation
-        }
-
     def missing(self, arrived: Container[int]) -> list[int]:
         """The ranks that are waited for: those that have not registered, or else those that have not arrived."""
-        members = self.members()
-        present = arrived if len(members) == self.world_size else members
-        return [rank for rank in range(self.world_size) if rank not in present]
+        return list(self.vacant or (rank for rank in range(self.world_size) if rank not in arrived))
 
 
 WorkerGroups = dict[str, dict[str, WorkerGroup]]

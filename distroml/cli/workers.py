@@ -29,7 +29,9 @@ workers = App(
     help_epilogue="",
 )
 
-Project = Annotated[str | None, Parameter(help="the project of the group")]
+Project = Annotated[
+    str | None, Parameter(help="the project of the group", env_var="DISTROML_PROJECT")
+]
 Worker = Annotated[str, Parameter(env_var="DISTROML_WORKER", help="what 'register' printed")]
 Round = Annotated[int, Parameter(help="barriers and agreements that this worker has passed")]
 Wait = Annotated[float, Parameter(help="seconds to wait for the other ranks")]

@@ -22,6 +22,7 @@ from distroml.client import AsyncClient, Client, Json
 from distroml.client.blocking import run_on, start_on
 from distroml.client.calls.base import new_key
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
+from distroml.client.submission import default_project
 from distroml.errors import (
     Conflict,
     DistroMLError,
@@ -86,7 +87,7 @@ class TrainingOrchestrator:
         place = placement(os.environ, group, rank, world_size)
         self.group, self.rank, self.world_size = place.group, place.rank, place.world_size
         self.worker_id = f"{socket.gethostname()}-{self.rank}" if worker_id is None else worker_id
-        self._project = project
+        self._project = project or default_project()
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._client: Client | None = Client(coordinator_url, token=token)
         self._pid = os.getpid()

@@ -187,12 +187,13 @@ def group_row(group: WorkerGroup) -> WorkerGroupRow:
 def group_view(group: WorkerGroup, only_rank: int | None) -> WorkerGroupView:
     """A group with the workers and files of all ranks, or of one."""
     waiting_at, missing = _waiting(group)
+    vacant = set(group.vacant)
     workers = [
         ExternalWorkerView(
             rank=rank,
             worker_id=one.worker_id,
             status=one.status,
-            member=one.generation == group.generation,
+            member=rank not in vacant,
             ip=one.ip,
             port=one.port,
             registered_by=one.registered_by,
@@ -216,8 +217,7 @@ def _waiting(group: WorkerGroup) -> tuple[str | None, list[int]]:
         return group.open_round.name, group.missing(group.open_round.values)
     if group.saving is not None:
         return f"checkpoint {group.saving.step}", group.missing(group.saving.files)
-    unregistered = group.missing(range(group.world_size))
-    return "registration" if unregistered else None, unregistered
+    return "registration" if group.vacant else None, list(group.vacant)
 
 
 def _checkpoint(group: WorkerGroup, only_rank: int | None) -> GroupCheckpointView | None:

@@ -37,6 +37,8 @@ from distroml.runtime.history.cursors import Position, parse_token
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.replicas.arriving import Arriving, Differs
 from distroml.runtime.replicas.wire import File
+from distroml.runtime.worker_groups.expiry import Heartbeat
+from distroml.runtime.worker_groups.heartbeats import Heartbeats
 from tests.fuzz.link_targets import pieces
 from tests.fuzz.target import Target, caught
 from tests.fuzz.typed import encoded
@@ -331,6 +333,14 @@ def arriving_shard(data: bytes) -> None:
     assert arriving.whole == (taken == _SHARD)
 
 
+def worker_heartbeat(data: bytes) -> None:
+    """No frame raises, and none leaves anything in the leader's memory."""
+    unused: Any = None
+    heartbeats = Heartbeats(unused, unused, unused, unused)
+    heartbeats.on_frame("b", data)
+    assert not heartbeats._silences._silent_s
+
+
 TARGETS: Final = (
     Target("from_worker", from_worker, lambda: _frames(control.FromWorker)),
     Target("to_worker", to_worker, lambda: _frames(control.ToWorker), 1),
@@ -343,4 +353,5 @@ TARGETS: Final = (
     Target("history_segment", history_segment, _segments, 1),
     Target("history_record", history_record, lambda: encoded(MetricRecord, 20), 2),
     Target("history_cursor", history_cursor, _cursors),
+    Target("worker_heartbeat", worker_heartbeat, lambda: encoded(Heartbeat, 5), 1),
 )

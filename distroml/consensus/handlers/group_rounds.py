@@ -48,20 +48,19 @@ def check_member(group: WorkerGroup, rank: int, session: str) -> None:
     worker = holder(group, rank, session)
     if worker.status is not WorkerStatus.ALIVE:
         raise _lost(group, _ending(rank, worker))
-    if worker.generation != group.generation:
+    if rank in group.vacant:
         raise _lost(group, f"generation {group.generation} began since {group.reason}")
 
 
 def losses(group: WorkerGroup, arrived: Container[int] = ()) -> str:
     """Names the members that are dead, or have left without having arrived; empty if there are none."""
     lost = [
-        _ending(rank, one)
-        for rank, one in group.members().items()
-        if one.status is WorkerStatus.DEAD
-        or (one.status is WorkerStatus.LEFT and rank not in arrived)
+        rank
+        for rank in group.lost
+        if rank not in arrived or group.workers[rank].status is WorkerStatus.DEAD
     ]
     more = f" and {len(lost) - MAX_NAMED} more are lost" if len(lost) > MAX_NAMED else ""
-    return ", ".join(lost[:MAX_NAMED]) + more
+    return ", ".join(_ending(rank, group.workers[rank]) for rank in lost[:MAX_NAMED]) + more
 
 
 def arrive(group: WorkerGroup, command: ArriveAtRound) -> WorkerGroup:
@@ -123,7 +122,7 @@ def _is_news(group: WorkerGroup, rank: int, arrived: Container[int]) -> bool:
     """
     if lost := losses(group, arrived):
         raise _lost(group, lost)
-    return rank not in arrived and len(group.members()) == group.world_size
+    return rank not in arrived and not group.vacant
 
 
 def _progress(group: WorkerGroup) -> WorkerGroup:

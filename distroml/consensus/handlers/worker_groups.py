@@ -10,7 +10,7 @@ from distroml.commands import worker_groups as c
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.handlers.group_rounds import arrive, holder, losses, report
 from distroml.consensus.state import ClusterState
-from distroml.worker_groups import MAX_GROUPS, MAX_RANKS, WorkerGroup, WorkerStatus
+from distroml.worker_groups import MAX_GROUPS, MAX_RANKS, MAX_WORLD_SIZE, WorkerGroup, WorkerStatus
 
 
 def find_group(state: ClusterState, project: str, name: str) -> WorkerGroup:
@@ -28,6 +28,8 @@ def find_group(state: ClusterState, project: str, name: str) -> WorkerGroup:
 def _register(state: ClusterState, context: Context, command: c.RegisterWorker) -> Change:
     if state.project(command.project) is None:
         raise Refused("not-found", f"There is no project '{command.project}'.")
+    if command.world_size > MAX_WORLD_SIZE:
+        raise Refused("invalid-request", f"world_size must be at most {MAX_WORLD_SIZE}.")
     if not 0 <= command.rank < command.world_size:
         raise Refused(
             "invalid-request",
@@ -37,7 +39,10 @@ def _register(state: ClusterState, context: Context, command: c.RegisterWorker) 
     group = state.worker_groups.get(command.project, {}).get(command.group)
     if group is None:
         group = WorkerGroup(
-            project=command.project, name=command.group, world_size=command.world_size
+            project=command.project,
+            name=command.group,
+            world_size=command.world_size,
+            vacant=tuple(range(command.world_size)),
         )
     elif _is_repeated(group, command):
         return Change(state)
@@ -71,6 +76,8 @@ def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGrou
         group,
         generation=group.generation + 1,
         reason=reason,
+        vacant=tuple(range(group.world_size)),
+        lost=(),
         progressed=False,
         rounds=0,
         last_round=None,
@@ -83,15 +90,18 @@ def _seat(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
 
     Arrivals are forgotten, since they may be of an earlier launch. Workers that live repeat theirs.
     """
-    workers = {
-        rank: one if one.status is WorkerStatus.ALIVE else replace(one, generation=0)
-        for rank, one in group.workers.items()
-    }
-    replaced = workers[command.rank].session if command.rank in workers else ""
-    workers[command.rank] = replace(command.worker, generation=group.generation, replaced=replaced)
-    group = replace(group, workers=workers, open_round=None, saving=None)
-    complete = len(group.members()) == group.world_size
-    return replace(group, revision=group.revision + 1) if complete else group
+    held = group.workers.get(command.rank)
+    worker = replace(command.worker, replaced=held.session if held else "")
+    vacant = tuple(sorted({*group.vacant, *group.lost} - {command.rank}))
+    return replace(
+        group,
+        workers={**group.workers, command.rank: worker},
+        vacant=vacant,
+        lost=(),
+        open_round=None,
+        saving=None,
+        revision=group.revision if vacant else group.revision + 1,
+    )
 
 
 def _with_room(state: ClusterState, group: WorkerGroup) -> ClusterState:
@@ -135,10 +145,12 @@ def _expire(state: ClusterState, context: Context, command: c.ExpireWorkers) -> 
 def _end(group: WorkerGroup, sessions: dict[int, str], status: WorkerStatus) -> WorkerGroup:
     ended = {
         rank: replace(one, status=status)
-        for rank, one in group.workers.items()
-        if sessions.get(rank) == one.session and one.status is WorkerStatus.ALIVE
+        for rank, session in sessions.items()
+        if (one := group.workers.get(rank))
+        and (one.session, one.status) == (session, WorkerStatus.ALIVE)
     }
-    return replace(group, workers=group.workers | ended, revision=group.revision + 1)
+    lost = tuple(sorted({*group.lost, *ended}.difference(group.vacant)))
+    return replace(group, workers=group.workers | ended, lost=lost, revision=group.revision + 1)
 
 
 def _remove(state: ClusterState, context: Context, command: c.RemoveWorkerGroup) -> Change:

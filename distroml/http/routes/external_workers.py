@@ -34,7 +34,7 @@ from distroml.http.table import Access, Answer, Call, Route, json_response, proj
 from distroml.http.throttling import Share
 from distroml.http.writes import body_as, proposed
 from distroml.runtime.worker_groups.expiry import Heartbeat
-from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup, WorkerStatus
+from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup
 
 CONFIRM_TIMEOUT_S = 2.0
 """A node that is cut off from the leader sends workers elsewhere after this."""
@@ -80,8 +80,7 @@ async def heartbeat(call: Call, project: str, body: views.WorkerRequest) -> view
     await call.services.read_barrier(CONFIRM_TIMEOUT_S)
     group = _group(call, project)
     group_rounds.check_member(group, body.rank, body.session)
-    lost = [rank for rank, one in group.members().items() if one.status is not WorkerStatus.ALIVE]
-    return views.HeartbeatView(generation=group.generation, lost=sorted(lost))
+    return views.HeartbeatView(generation=group.generation, lost=list(group.lost))
 
 
 async def leave(call: Call, project: str, body: views.WorkerRequest) -> views.WorkerGroupRow:

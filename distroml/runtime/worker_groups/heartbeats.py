@@ -79,10 +79,7 @@ class Heartbeats:
         in which it was frozen or cut off is not held against workers.
         """
         groups = self._state().worker_groups
-        if not (groups and self._raft.is_leader):
-            return
-        await self._raft.read_index(LOG_TIMEOUT_S)
-        if not self._raft.is_leader:
+        if not (groups and await self._surely_leads()):
             return
         if (term := self._raft.status().term) != self._term:
             self._term, self._silences = term, Silences()
@@ -98,3 +95,8 @@ class Heartbeats:
         await asyncio.gather(
             *(self._propose(one, LOG_TIMEOUT_S) for one in due[:MAX_DECISIONS_PER_TICK])
         )
+
+    async def _surely_leads(self) -> bool:
+        if self._raft.is_leader:
+            await self._raft.read_index(LOG_TIMEOUT_S)
+        return self._raft.is_leader
