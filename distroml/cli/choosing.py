@@ -21,7 +21,7 @@ class Choice:
     """Conditions that a job has to meet.
 
     Args:
-        status: only jobs in this state, such as RUNNING, or in one of a comma list.
+        status: only jobs in this state, such as FAILED, or in one of a comma list.
         name: only jobs of this name; * stands for any text.
         project: only jobs of this project; default: DISTROML_PROJECT.
         group: only jobs of this group.

@@ -16,6 +16,7 @@ import msgspec
 from distroml.cli.context import STDIN
 from distroml.client.submission import validated, with_shorthands_expanded
 from distroml.errors import InvalidSpec
+from distroml.labels import plain_tags
 from distroml.spec import JobSpec
 from distroml.spec_checks import value_types
 from distroml.text import documents, json_text
@@ -32,13 +33,17 @@ def is_spec_file(word: str) -> bool:
 
 
 def read_spec(
-    source: str | None, overrides: Sequence[str] = (), fields: Mapping[str, Any] | None = None
+    source: str | None,
+    overrides: Sequence[str] = (),
+    fields: Mapping[str, Any] | None = None,
+    tags: Sequence[str] = (),
 ) -> dict[str, Any]:
     """The validated document of ``source``: a path, ``STDIN`` for YAML or JSON, or None where options say everything.
 
     Args:
         overrides: ``dotted.field=value``; the value is JSON, or a string where it is not.
         fields: what other options have set, by dotted path.
+        tags: added to those of the file; their names may have dots.
 
     Raises:
         InvalidSpec: the file cannot be read or parsed, or a field is wrong; names the file and the field.
@@ -54,6 +59,8 @@ def read_spec(
         _override(document, override, types)
     try:
         document = with_shorthands_expanded(document)
+        if tags:
+            document["tags"] = (document.get("tags") or {}) | plain_tags(tags)
         make_whole(document, types)
         validated(document)
         msgspec.json.encode(document)
@@ -151,7 +158,7 @@ def _value(text: str, field: str, override: str, types: Types) -> Any:
     except (ValueError, RecursionError):
         value = text
     kind = types.get(field)
-    if kind is None or value is None:
+    if kind is None or value is None or (field == "tags" and isinstance(value, list | dict)):
         return value
     if isinstance(value, str) is (kind is str):
         return unwrapped(value) if value is text else value  # quotes that a Windows shell leaves

@@ -18,7 +18,6 @@ from distroml.cli.watch import watch_job
 from distroml.client import AsyncClient, Json
 from distroml.client.submission import Submission, prepare
 from distroml.errors import InvalidRequest
-from distroml.labels import plain_tags
 from distroml.text.quantities import parse_size
 from distroml.trees import is_name
 
@@ -109,9 +108,7 @@ def submit(
     }
     fields: Json = {path: value for path, value in options.items() if value is not None}
     fields |= _variables(env or ()) | _code(code, no_code=no_code)
-    document = read_spec(spec, overrides or (), fields)
-    if tag:
-        document["tags"] = document.get("tags", {}) | plain_tags(tag)
+    document = read_spec(spec, overrides or (), fields, tag or ())
     submission = prepare(document, Path(spec or "").parent)
     stays = follow or (script is not None and not detach)
     return ctx.run(lambda client: _send(client, submission, stays=stays, as_json=ctx.json))

@@ -21,9 +21,7 @@ from distroml.model import (
     ASSIGNED,
     WAITING,
     WITHOUT_SLOTS,
-    Cause,
     Generation,
-    Incident,
     Job,
     JobStatus,
     Member,
@@ -187,40 +185,6 @@ class JobList(Struct, frozen=True):
     next_cursor: Annotated[str | None, Meta(description="null on the last page")]
 
 
-class IncidentView(Struct, frozen=True, kw_only=True):
-    """A failure and the recovery from it."""
-
-    number: int
-    generation: Annotated[int, Meta(description="the one that failed")]
-    next_generation: int | None
-    reason: str
-    cause: Cause
-    collateral: list[int]
-    observed_at: Timestamp
-    decided_at: Timestamp
-    formed_at: Timestamp | None
-    recovered_at: Timestamp | None
-    first_step_at: Timestamp | None
-    highest_step: int
-    resume_step: int | None
-    steps_lost: Annotated[
-        int | None, Meta(description="completed steps done again; null until a generation resumed")
-    ]
-    source: Annotated[str, Meta(description="where the state came from; empty until it is known")]
-    phases_ms: Annotated[
-        dict[str, float],
-        Meta(
-            description="milliseconds of each finished phase: detect, decide, abort, rendezvous, "
-            "restore, first_step; and their total"
-        ),
-    ]
-
-
-class IncidentList(Struct, frozen=True):
-    job_id: str
-    incidents: list[IncidentView]
-
-
 def timestamp(at: float) -> str:
     """Unix seconds as RFC 3339 in UTC with milliseconds."""
     text = datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
@@ -279,8 +243,8 @@ def job_view(
         eta_s=_eta_s(job, mine, step, total, now),
         created_at=timestamp(job.created_at),
         changed_at=timestamp(job.changed_at),
-        started_at=_maybe(job.started_at),
-        finished_at=_maybe(job.finished_at),
+        started_at=timestamp_or_none(job.started_at),
+        finished_at=timestamp_or_none(job.finished_at),
         stop_requested=job.stop_requested,
         pause_requested=job.pause_requested and not job.terminal,
         workers=_workers(job, facts),
@@ -318,28 +282,6 @@ def step_of(job: Job, facts: Facts) -> int:
 def pid_of(job: Job | None, fact: WorkerFact) -> int | None:
     """The process that people know as the rank."""
     return fact.program_pid if job is not None and job.spec.script else fact.pid
-
-
-def incident_view(one: Incident) -> IncidentView:
-    """One failure with its recovery so far."""
-    return IncidentView(
-        number=one.number,
-        generation=one.generation,
-        next_generation=one.next_generation,
-        reason=one.reason,
-        cause=one.cause,
-        collateral=list(one.collateral),
-        observed_at=timestamp(one.observed_at),
-        decided_at=timestamp(one.decided_at),
-        formed_at=_maybe(one.formed_at),
-        recovered_at=_maybe(one.recovered_at),
-        first_step_at=_maybe(one.first_step_at),
-        highest_step=one.highest_step,
-        resume_step=one.resume_step,
-        steps_lost=one.steps_lost,
-        source=one.source,
-        phases_ms=one.phases_ms,
-    )
 
 
 def _reason(job: Job, waiting: Callable[[], Mapping[str, str]]) -> str:
@@ -433,7 +375,7 @@ def _generation_view(one: Generation | None) -> GenerationView | None:
         number=one.number,
         reason=one.reason,
         formed_at=timestamp(one.formed_at),
-        running_at=_maybe(one.running_at),
+        running_at=timestamp_or_none(one.running_at),
         resume_step=one.resume_step,
         checkpoint_step=one.checkpoint_step,
         world_size=len(one.members),
@@ -459,5 +401,6 @@ def _result_view(job: Job) -> ResultView | None:
     )
 
 
-def _maybe(at: float | None) -> str | None:
+def timestamp_or_none(at: float | None) -> str | None:
+    """As ``timestamp``, for a time that may not have come."""
     return None if at is None else timestamp(at)

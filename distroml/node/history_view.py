@@ -30,7 +30,7 @@ class HistoryView:
 
     def __init__(self, store: HistoryStore, caught_up: Callable[[str], Awaitable[None]]) -> None:
         self._store = store
-        self.caught_up = caught_up
+        self._caught_up = caught_up
         self._queries = HistoryQueries(store)
         self.metric_extreme = self._queries.metric_extreme
         self._newest = NewestValues(store)
@@ -38,6 +38,9 @@ class HistoryView:
         self.newest = self._newest.find
         self._wakes = Wakes()
         store.listen(self._on_written)
+
+    async def caught_up(self, job_id: str) -> None:
+        await self._caught_up(job_id)
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
         await self.caught_up(job_id)

@@ -15,6 +15,7 @@ import pytest
 import distroml
 from distroml import levels
 from distroml.cli.main import run
+from distroml.cli.specfile import read_spec
 from distroml.client import AsyncClient, Client
 from distroml.commands import SubmitJob
 from distroml.errors import NotBuilt
@@ -83,6 +84,15 @@ def test_labels_come_from_file_and_options_and_change_later(shown: Shown) -> Non
     handle.resume()
     assert handle.status() == "QUEUED"
     handle.cancel()
+
+
+def test_set_takes_a_list_of_tags() -> None:
+    assert read_spec(None, ['tags=["best", "fold=2"]'])["tags"] == {"best": "", "fold": "2"}
+
+
+@pytest.mark.parametrize("command", ["purge", "submit --script ./train.py"])
+def test_a_tag_in_another_encoding_is_refused(shown: Shown, command: str) -> None:
+    assert "type it as UTF-8" in shown(f"{command} --tag caf\udce9", 2)
 
 
 def test_the_variable_names_a_project_and_is_no_reason_to_purge(

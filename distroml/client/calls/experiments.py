@@ -10,6 +10,7 @@ import msgspec
 
 from distroml.client.calls.base import Calls, blocking, job_path, new_key
 from distroml.client.transport import Json, Params
+from distroml.errors import InvalidRequest
 from distroml.labels import plain_tags
 
 TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
@@ -161,4 +162,10 @@ def _words(tags: TagsLike) -> list[str]:
 
 
 def _body(**fields: object) -> bytes:
-    return msgspec.json.encode({name: value for name, value in fields.items() if value is not None})
+    given = {name: value for name, value in fields.items() if value is not None}
+    try:
+        return msgspec.json.encode(given)
+    except UnicodeEncodeError as error:
+        raise InvalidRequest(
+            f"{error.object!a} was typed in another encoding; type it as UTF-8."
+        ) from None

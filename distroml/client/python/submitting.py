@@ -176,10 +176,11 @@ def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
     return {name[:MAX_NAME_CHARACTERS]: _param(given[name]) for name in list(given)[-MAX_PARAMS:]}
 
 
-def _param(value: Any) -> bool | int | float | str:
-    if isinstance(value, numbers.Real) and abs(value) < 2**63:  # which NaN is not
-        whole = isinstance(value, numbers.Integral)
-        return value if isinstance(value, bool) else int(value) if whole else float(value)
+def _param(value: object) -> bool | int | float | str:
+    if isinstance(value, bool):
+        return value
+    if isinstance(value, numbers.Real) and abs(float(value)) < 2**63:  # which NaN is not
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
     return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
 
 

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, NotFound, StoreError, Unavailable
+from distroml.http.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.experiments import comparison
 from distroml.http.experiments.comparison import Comparison, Direction
 from distroml.http.experiments.fields import Kind, Run, needs_history
@@ -30,7 +31,6 @@ MAX_RUNS = 32
 MAX_METRICS = 32
 MAX_POINTS = 200_000
 """Points of all curves of one comparison together."""
-UNKNOWN_RUN_WAIT_S = 2.0
 
 _MetricName = Annotated[str, Meta(min_length=1, max_length=128)]
 
@@ -178,7 +178,7 @@ async def _jobs_of(call: Call, ids: Sequence[str], field: str) -> list[Job]:
         return _find(call, ids, field)
     except NotFound:  # it may have been submitted at another node a moment ago
         with contextlib.suppress(Unavailable):
-            await call.services.read_barrier(UNKNOWN_RUN_WAIT_S)
+            await call.services.read_barrier(UNKNOWN_JOB_WAIT_S)
     return _find(call, ids, field)
 
 

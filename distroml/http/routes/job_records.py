@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
 from distroml.http import views
+from distroml.http.incident_views import IncidentList, incident_view
 from distroml.http.limits import Read
 from distroml.http.series_views import SeriesView, series_view
 from distroml.http.streams import LogStreamQuery, StreamQuery, events, log_stream, stream
@@ -108,8 +109,8 @@ async def get_logs(call: Call, query: LogsQuery) -> web.StreamResponse:
 async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     """Failures and recoveries, oldest first."""
     job = job_of(call)
-    shown = [views.incident_view(one) for one in job.incidents]
-    return json_response(views.IncidentList(job.job_id, shown))
+    shown = [incident_view(one) for one in job.incidents]
+    return json_response(IncidentList(job.job_id, shown))
 
 
 _SWITCH = Answer(101, "WebSocket: one JSON message per text frame")
@@ -160,7 +161,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_incidents,
         query=Read,
-        answers=(Answer(200, "Incidents", views.IncidentList),),
+        answers=(Answer(200, "Incidents", IncidentList),),
     ),
     Route(
         method="GET",
