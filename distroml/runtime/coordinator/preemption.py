@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
-from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -27,8 +26,8 @@ from distroml.runtime.coordinator.facts import admitted_s
 from distroml.runtime.coordinator.scheduler import FOREIGN, Head, Schedule
 from distroml.runtime.coordinator.worker_versions import by_version
 
-MAX_ATTEMPTS: Final = 16
-"""Searches for victims in one turn; each may look at all running jobs."""
+MAX_RECLAIMS: Final = 4
+"""Waiting jobs for which other projects are searched in one turn; each search may look at all running jobs."""
 
 
 class _Gap(Struct, frozen=True, kw_only=True):
@@ -69,15 +68,20 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
     if not plan.heads or not any(one.project.preemption.enabled for one in plan.tenants.values()):
         return {}
     pools = list(_pools(turn))
-    for head, candidates, excess in islice(_attempts(turn), MAX_ATTEMPTS):
-        choices = (_victims(gap, candidates, excess) for gap in _gaps(turn, head, pools))
+    leaving = {job.job_id: job for job in turn.active if _is_leaving(job)}
+    for head, candidates, excess in _attempts(turn, leaving):
+        choices = (
+            _victims(gap, candidates, excess) for gap in _gaps(plan, head, pools, leaving.values())
+        )
         if victims := min((one for one in choices if one is not None), key=len, default=None):
             waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
             return {job.job_id: [_decision(job, waiter)] for job in victims}
     return {}
 
 
-def _attempts(turn: Turn) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
+def _attempts(
+    turn: Turn, leaving: Container[str]
+) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
     """Waiting jobs, each with the jobs that it may preempt and by how much other projects are above their shares."""
     plan = turn.schedule
     exposed: defaultdict[str, list[Job]] = defaultdict(list)
@@ -90,11 +94,14 @@ def _attempts(turn: Turn) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]
         if one.project.preemption.over_share and one.used.slots > plan.shares[name]
     }
     borrowing = [job for name in excess for job in exposed[name]]
-    leaving = {job.job_id for job in turn.active if _is_leaving(job)}
-    for project, head in plan.heads.items():
-        if head.request.job_id in leaving or (head.behind and head.request.nominated):
-            continue
-        if borrowing and _is_within_share(plan, head):
+    heads = {
+        project: head
+        for project, head in plan.heads.items()
+        if head.request.job_id not in leaving and not (head.behind and head.request.nominated)
+    }
+    entitled = [name for name, head in heads.items() if _is_within_share(plan, head)][:MAX_RECLAIMS]
+    for project, head in heads.items():
+        if borrowing and project in entitled:
             yield head, borrowing, excess
         lower = [job for job in exposed[project] if job.spec.priority < head.request.priority]
         if lower and plan.tenants[project].project.preemption.by_priority:
@@ -122,12 +129,13 @@ def _is_within_share(plan: Schedule, head: Head) -> bool:
     return not head.by_quota and then.slots <= plan.shares[request.project]
 
 
-def _gaps(turn: Turn, head: Head, pools: Iterable[tuple[Set[str], int]]) -> Iterator[_Gap]:
+def _gaps(
+    plan: Schedule, head: Head, pools: Iterable[tuple[Set[str], int]], leaving: Iterable[Job]
+) -> Iterator[_Gap]:
     """What the job lacks on each set of nodes that it could run on, once those have gone that are leaving anyway."""
-    request, plan = head.request, turn.schedule
-    leaving = (job for job in turn.active if job.project == request.project and _is_leaving(job))
-    tenant = plan.tenants[request.project]
-    used = tenant.used - sum(map(usage_of, leaving), Usage())
+    request, tenant = head.request, plan.tenants[head.request.project]
+    own = (usage_of(job) for job in leaving if job.project == request.project)
+    used = tenant.used - sum(own, Usage())
     for nodes, free in pools:
         yield _Gap(
             nodes=nodes,

@@ -14,6 +14,7 @@ from distroml.consensus.usage import Usage, exceeded, spares_of, usage_of
 from distroml.model import ASSIGNED, Job, JobStatus
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.queue_window import queue_window
+from distroml.runtime.coordinator.storage_quota import MAX_AGE_S, StorageMeter
 from distroml.spec import Checkpointing, Distributed, Resources
 from tests.builders import checkpoint, fail, submit
 from tests.consensus.test_projects import change, create
@@ -139,6 +140,19 @@ class TestQuotas:
                 c.CommitCheckpoint(job_id="vision-1", generation=1, checkpoint=checkpoint(step))
             )
         assert scene.victims() == []
+
+    def test_storage_is_measured_again_after_a_while_or_for_a_new_quota(self) -> None:
+        scene, meter = Shared(8, vision={"quota": {"stored_bytes": 50}}), StorageMeter()
+
+        def is_full(now_s: float) -> bool:
+            return "vision" in meter.full(scene.log.state, scene.log.state, now_s)
+
+        scene.queue("vision-1").settle()
+        assert not is_full(0.0)
+        scene.log.ok(c.CommitCheckpoint(job_id="vision-1", generation=1, checkpoint=checkpoint(1)))
+        assert (is_full(0.0), is_full(MAX_AGE_S)) == (False, True)
+        scene.log.ok(change(quota={"stored_bytes": 500}))
+        assert not is_full(MAX_AGE_S)
 
 
 class TestFairShares:
