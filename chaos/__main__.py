@@ -20,7 +20,7 @@ import msgspec
 
 from chaos import machine, mutants, run, schedule
 from chaos.cluster import CannotStart
-from chaos.kinds import KINDS, Kind, Need, UnknownFault, chosen, possible
+from chaos.kinds import BY_NAME, Kind, Need, UnknownFault, chosen, possible
 from chaos.network import NetworkUnusable
 from chaos.objects import NoObjects
 from chaos.records import JobEnded, Violation, read_history
@@ -161,7 +161,7 @@ def _judge(given: argparse.Namespace) -> int:
 
 def _list_faults(given: argparse.Namespace) -> int:
     found = asyncio.run(machine.look())
-    for kind in KINDS:
+    for kind in BY_NAME.values():
         needs = ", ".join(need for need in kind.needs)
         lacking = "" if possible([kind], found.has) else "  (not on this machine)"
         print(f"{kind.name:18} {kind.family:8} {kind.does}{f'; needs {needs}' if needs else ''}{lacking}")  # fmt: skip

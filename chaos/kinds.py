@@ -388,7 +388,16 @@ KINDS: tuple[Kind, ...] = (
         choices={"node": _NODE, "offset_s": (-86_400.0, -30.0, 0.5, 30.0, 3_600.0, 86_400.0)},
     ),
 )
-BY_NAME = {kind.name: kind for kind in KINDS}
+ON_REQUEST: tuple[Kind, ...] = (
+    Kind(
+        name="job-pause",
+        family=_P,
+        does="a job is paused, then resumed; only if asked for by name",
+        lasts_s=(0.1, 10.0),
+    ),
+)
+"""Neither ``all`` nor a family means these, so that known seeds keep their schedules."""
+BY_NAME = {kind.name: kind for kind in (*KINDS, *ON_REQUEST)}
 
 
 class UnknownFault(Exception):
@@ -408,7 +417,8 @@ def chosen(words: str) -> tuple[Kind, ...]:
             f"{', '.join(unknown)}: neither a family ({', '.join(f.value for f in Family)}), "
             "nor a kind that 'python -m chaos list-faults' shows, nor 'all'"
         )
-    return tuple(k for k in KINDS if {"all", k.family.value, k.name} & set(wanted))
+    usual = (k for k in KINDS if {"all", k.family.value, k.name} & set(wanted))
+    return (*usual, *(kind for kind in ON_REQUEST if kind.name in wanted))
 
 
 def possible(kinds: Iterable[Kind], has: Collection[Need]) -> tuple[Kind, ...]:

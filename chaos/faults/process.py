@@ -11,6 +11,11 @@ from chaos.cluster import ChaosNode
 from chaos.faults import moments
 from chaos.faults.strike import Inflict, Inflicted, Strike, TakeBack, Unfit, nodes_of, told
 from chaos.processes import Process, Role
+from distroml.errors import Conflict, NotFound, Unavailable
+
+PAUSE_TIMEOUT_S = 5.0
+RESUME_TIMEOUT_S = 28.0
+"""Nearly all that taking a fault back may last: other faults can keep a majority away."""
 
 
 async def signal_workers(strike: Strike) -> Inflicted:
@@ -216,6 +221,28 @@ def _let_go(strike: Strike, nodes: Sequence[ChaosNode]) -> None:
             node.start()
 
 
+async def pause_job(strike: Strike) -> Inflicted:
+    """Pause a job that has workers, as a user would."""
+
+    async def at_work() -> list[str]:
+        return sorted(job["job_id"] for job in await strike.active_jobs() if job["workers"])
+
+    job_id = strike.one_of(await strike.soon(at_work), "job with workers")
+    try:
+        async with strike.cluster.client(timeout_s=PAUSE_TIMEOUT_S) as client:
+            with contextlib.suppress(Unavailable):  # it may take effect all the same
+                await client.pause(job_id)
+    except (Conflict, NotFound) as error:
+        raise Unfit(error.detail) from None
+
+    async def resume() -> None:
+        async with strike.cluster.client(timeout_s=RESUME_TIMEOUT_S) as client:
+            with contextlib.suppress(Conflict, NotFound):  # it has ended meanwhile
+                await client.resume(job_id)
+
+    return Inflicted(nodes=(), detail={"job_id": job_id}, take_back=resume)
+
+
 INFLICT: dict[str, Inflict] = {
     "worker-kill": signal_workers,
     "workers-kill": signal_workers,
@@ -234,4 +261,5 @@ INFLICT: dict[str, Inflict] = {
     "kill-in-commit": kill_in_commit,
     "kill-in-election": kill_in_election,
     "crash-loop": crash_loop,
+    "job-pause": pause_job,
 }

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.faults import INFLICT
-from chaos.kinds import BY_NAME, KINDS, Family, Need, UnknownFault, chosen, possible
+from chaos.kinds import BY_NAME, KINDS, ON_REQUEST, Family, Need, UnknownFault, chosen, possible
 from chaos.schedule import (
     CALM_S,
     FIRST_S,
@@ -84,12 +84,13 @@ def test_a_kind_that_may_come_once_does_not_end_the_schedule() -> None:
 
 def test_every_kind_can_be_inflicted_and_says_what_it_does() -> None:
     assert INFLICT.keys() == BY_NAME.keys()
-    assert len(BY_NAME) == len(KINDS)
+    assert len(BY_NAME) == len(KINDS) + len(ON_REQUEST)
     assert all(kind.does for kind in KINDS)
 
 
 def test_what_was_asked_for_is_found_by_family_and_by_name() -> None:
     assert chosen("all") == KINDS
+    assert chosen("all,job-pause") == (*KINDS, BY_NAME["job-pause"])
     assert {kind.name for kind in chosen("time, worker-kill")} == {"clock-jump", "worker-kill"}
     with pytest.raises(UnknownFault, match="worker-kil: neither a family"):
         chosen("worker-kil")
