@@ -15,9 +15,8 @@ import sys
 from pathlib import Path
 
 import msgspec
-from msgspec import Struct
 
-from distroml.host.users import User
+from distroml.host.sandbox_plan import Sandbox
 
 TRIAL_TIMEOUT_S = 60.0
 PRIVATE_UMASK = 0o077
@@ -25,20 +24,6 @@ CLONE_NEWNS = 0x20000
 MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_SLAVE = 2, 4, 8, 1 << 12, 1 << 14, 1 << 19
 PR_SET_DUMPABLE, PR_SET_NO_NEW_PRIVS = 4, 38
 _INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
-
-
-class Sandbox(Struct, frozen=True, kw_only=True):
-    """All paths are absolute."""
-
-    user: User
-    home: str
-    hidden: tuple[str, ...] = ()
-    """Files and directories that look empty."""
-    replaced: dict[str, str] = {}
-    """By path: the host's directory that appears there."""
-    shown: tuple[str, ...] = ()
-    """Directories that can be reached even below one that is hidden, replaced or closed to the user. Their own modes
-    still apply."""
 
 
 def enter(sandbox: Sandbox) -> None:

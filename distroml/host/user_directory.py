@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
-from distroml.host.users import User
+from distroml.host.sandbox_plan import User
 
 MAX_LISTED = 200_000
 MAX_REMOVED = 1_000_000

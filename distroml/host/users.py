@@ -9,20 +9,11 @@ import socket
 import struct
 from typing import NamedTuple
 
-from msgspec import Struct
+from distroml.host.sandbox_plan import User
 
 MAX_ID = 2**32 - 2
 """The next one is -1, with which ``setresuid`` changes nothing."""
 _CREDENTIALS = struct.Struct("iII")
-
-
-class User(Struct, frozen=True, kw_only=True):
-    """Whom a process runs as."""
-
-    name: str
-    uid: int
-    gid: int
-    groups: tuple[int, ...] = ()
 
 
 class Peer(NamedTuple):

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from distroml.host.sandbox_plan import User
 from distroml.host.user_directory import UserDirectory, remove_tree
-from distroml.host.users import User
 
 
 @pytest.fixture

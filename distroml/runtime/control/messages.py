@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.commands import CommitFolder
-from distroml.host.sandbox import Sandbox
+from distroml.host.sandbox_plan import Sandbox
 from distroml.model import Checkpoint, FailureKind, KeptFolder
 from distroml.reports import (
     Marks,

@@ -27,9 +27,9 @@ from msgspec.structs import replace
 
 import distroml
 from distroml.errors import InvalidSpec
-from distroml.host.sandbox import Sandbox, problem_with
+from distroml.host.sandbox import problem_with
+from distroml.host.sandbox_plan import Sandbox, User
 from distroml.host.user_directory import UserDirectory, remove_tree
-from distroml.host.users import User
 from distroml.model import Job
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.isolation.settings import IsolationSettings

@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct
 
 from distroml.errors import ConfigError
-from distroml.host.users import User, find_user
+from distroml.host.sandbox_plan import User
+from distroml.host.users import find_user
 
 USUAL_VARIABLES: Final = (
     *("PATH", "LD_LIBRARY_PATH", "LANG", "LANGUAGE", "LC_*", "TZ", "PYTHON*"),

@@ -38,11 +38,11 @@ RUNNING = Running(job_id="j", run_id="r", worker=1_000_001, pid=2**22 + 5, log_p
 STUB = """
 import signal, socket, sys
 from pathlib import Path
-from distroml.runtime.worker import forkserver
+from distroml.runtime.worker import forked, forkserver
 def sleep(spawn, log, heir, parent):
     import os, time
     os.setpgid(0, 0)
-    forkserver._die_with(parent)
+    forked._die_with(parent)
     signal.set_wakeup_fd(-1)
     time.sleep(600)
     os._exit(0)

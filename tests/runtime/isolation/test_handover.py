@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from distroml import trees
 from distroml.commands import CommitFolder
 from distroml.errors import InvalidTree, StoreError
-from distroml.host.users import Peer, User
+from distroml.host.sandbox_plan import User
+from distroml.host.users import Peer
 from distroml.model import FolderPart
 from distroml.reports import ShardFact
 from distroml.runtime.agent.assignment import SupervisorSettings

@@ -6,7 +6,8 @@ import pytest
 
 from distroml.config.checked import load
 from distroml.errors import ConfigError
-from distroml.host.sandbox import Sandbox, problem_with
+from distroml.host.sandbox import problem_with
+from distroml.host.sandbox_plan import Sandbox
 from distroml.host.users import find_user
 from distroml.node.isolating import isolate
 from distroml.runtime.isolation.settings import parse_users
