@@ -82,11 +82,12 @@ class Tab:
 
     async def screenshot(self, name: str) -> None:
         """Pictures for people to look at. The page must fit into each window."""
+        full_page = not await self.page.get_by_role("dialog").count()
         for suffix, size, scheme in _LOOKS:
             await self.page.set_viewport_size(size)
             await self.page.emulate_media(color_scheme=scheme)
             await self.page.evaluate(f"scrollTo(0, 0); {_DRAWN}")
             await self.page.screenshot(
-                path=self._screenshots / f"{name}{suffix}.png", full_page=True
+                path=self._screenshots / f"{name}{suffix}.png", full_page=full_page
             )
             assert await self.page.evaluate("document.documentElement.scrollWidth") <= size["width"]

@@ -213,7 +213,8 @@ async def test_runs_chosen_by_keyboard_are_compared_at_an_address(site: Site, ta
 async def test_an_administrator_changes_quotas_and_makes_projects(site: Site, tab: Tab) -> None:
     await tab.sign_in(f"{site.url}/#/projects", site.admin)
     await expect(tab.page.get_by_role("region", name="speech")).to_contain_text("1 of 1")
-    await expect(tab.rows("Tokens", "this session")).to_be_visible()
+    last_use = tab.rows("Tokens", "this session").get_by_role("cell").nth(2)
+    await expect(last_use).to_contain_text(re.compile(r"\d:\d\d"))
     await tab.screenshot("projects")
 
     await tab.button("Edit quota of vision").click()
@@ -259,8 +260,6 @@ async def test_a_token_is_shown_once_used_and_revoked(site: Site, tab: Tab) -> N
     row = tab.rows("Tokens", "nightly-ci")
     await expect(row).to_contain_text("never")
     assert (await site.call("GET", "/api/whoami", token=token))["roles"] == {"vision": "submit"}
-    await tab.come_back()
-    await expect(row).to_contain_text(re.compile("just now| ago"))
 
     await tab.button("Revoke nightly-ci").click()
     await tab.button("Revoke token").click()

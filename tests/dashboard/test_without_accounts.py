@@ -12,6 +12,7 @@ import pytest_asyncio
 from playwright.async_api import Route, expect
 
 from distroml.commands import FailGeneration
+from distroml.http.routes.job_records import MAX_METRIC_NAMES
 from distroml.model import Cause, FailureKind, JobStatus
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
@@ -89,6 +90,19 @@ async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab
     await expect(tab.page.get_by_role("log")).not_to_contain_text("[0]")
     finish(node, job_id)
     await expect(tab.rows("Result", "accuracy")).to_contain_text("0.97")
+
+
+async def test_each_of_many_metrics_has_its_curve(api: Api, tab: Tab) -> None:
+    job_id = running(api.node)
+    values = {f"class_{number}": 0.5 for number in range(MAX_METRIC_NAMES)} | {
+        "loss": 1.0,
+        "recall": 0.5,
+    }
+    api.node.history.add(job_id, metric(1, **values), metric(2, **values))
+    await follow(tab, api.base, job_id)
+    await expect(tab.page.get_by_role("img", name="loss from step 1 to 2")).to_be_visible()
+    await tab.button("recall").click()
+    await expect(tab.page.get_by_role("img", name="recall from step 1 to 2")).to_be_visible()
 
 
 async def test_cancelling_does_not_remove_a_job_that_has_ended_meanwhile(

@@ -121,6 +121,7 @@ function axes({ first, last, low, high, width, x, y }) {
     "g",
     {},
     values,
+    el("text", { x: 0, y: HEIGHT - 7 }, "step"),
     steps.map((at) => el("text", { x: x(at), y: HEIGHT - 7, "text-anchor": "middle" }, count(at))),
   );
 }
@@ -136,9 +137,10 @@ function stretchesOf(points) {
 }
 
 function line(stretch, scale) {
-  if (stretch.length === 1) return spot(stretch[0], scale);
+  const finite = isFinitePoint(stretch[0]);
+  if (finite && stretch.length === 1) return spot(stretch[0], scale);
   const corners = stretch.map(([step, value]) => `${scale.x(step).toFixed(1)} ${scale.y(value).toFixed(1)}`);
-  return el("path", { class: isFinitePoint(stretch[0]) ? "curve" : "not-finite", d: `M${corners.join("L")}` });
+  return el("path", { class: finite ? "curve" : "not-finite", d: `M${corners.join("L")}h.1` });
 }
 
 const spot = ([step, value], { x, y }) => el("circle", { class: "spot", cx: x(step), cy: y(value), r: 4.5 });

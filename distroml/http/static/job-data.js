@@ -23,9 +23,15 @@ export class JobData {
   /** Whether the stream is open. The step then moves with it, since answers lag behind. */
   live = false;
   #stepGeneration = 0;
+  /** Keys of lines that the stream may still bring a second time. */
+  #fetchedLines = new Set();
 
   constructor(jobId) {
     this.path = `/api/jobs/${encodeURIComponent(jobId)}`;
+  }
+
+  get metricNames() {
+    return [...new Set([...this.series.keys(), ...Object.keys(this.job.metrics)])].sort();
   }
 
   async fetchJob() {
@@ -41,8 +47,11 @@ export class JobData {
     this.incidents = (await get(`${this.path}/incidents`)).incidents;
   }
 
-  async fetchMetrics() {
-    const page = await get(`${this.path}/metrics?max_points=${FETCHED_POINTS}`);
+  /** Without a name, the node sends a limited number of series. */
+  async fetchMetrics(name) {
+    const query = new URLSearchParams({ max_points: FETCHED_POINTS, ...(name && { name }) });
+    const page = await get(`${this.path}/metrics?${query}`);
+    for (const one of page.names) if (!this.series.has(one)) this.series.set(one, { points: [] });
     for (const series of page.series) {
       const newest = series.steps.at(-1) ?? 0;
       const later = this.series.get(series.name)?.points.filter(([step]) => step > newest) ?? [];
@@ -54,8 +63,8 @@ export class JobData {
     const [rank, before] = [this.rank, new Set(this.lines)];
     const page = await get(`${this.path}/logs?tail=${FETCHED_LINES}${rank === null ? "" : `&rank=${rank}`}`);
     if (rank !== this.rank) return;
-    const fetched = new Set(page.lines.map(lineKey));
-    const streamed = this.lines.filter((line) => !before.has(line) && !fetched.has(lineKey(line)));
+    this.#fetchedLines = new Set(page.lines.map(lineKey));
+    const streamed = this.lines.filter((line) => !before.has(line) && !this.#fetchedLines.has(lineKey(line)));
     this.lines = [...page.lines, ...streamed];
   }
 
@@ -70,6 +79,7 @@ export class JobData {
 
   takeLine(line) {
     if (this.rank !== null && line.rank !== this.rank) return;
+    if (this.#fetchedLines.has(lineKey(line))) return;
     if (this.lines.push(line) > MAX_LINES) this.lines.shift();
   }
 

@@ -12,7 +12,14 @@ export function heading(job, buttons) {
   return el(
     "div",
     { class: "pad stack tight" },
-    el("div", { class: "row" }, el("h1", {}, job.name), pill(standing(job)), spacer(), buttons),
+    el(
+      "div",
+      { class: "row" },
+      el("h1", {}, job.name),
+      pill(standing(job)),
+      spacer(),
+      el("div", { class: "row" }, buttons),
+    ),
     el("p", { class: isWaiting(job) ? "notice" : "soft", "aria-live": "polite" }, job.reason),
     job.spec.script && el("pre", { class: "command", "aria-label": "Command" }, job.spec.script),
     job.notes && el("p", { class: "notes" }, job.notes),
@@ -69,7 +76,7 @@ export function workers(job) {
   const columns = [
     ["Rank", (worker) => worker.rank],
     ["Node", (worker) => worker.node],
-    ["Process", (worker) => worker.pid ?? "–", "right"],
+    ["Process", (worker) => worker.pid ?? "–"],
     ["Phase", (worker) => pill(worker.phase, PHASE_TONE[worker.phase] ?? "")],
     job.spec.script && ["Standby", standbyOf, "nowrap"],
     ["Step", (worker) => count(worker.step), "right"],
@@ -155,6 +162,7 @@ function lifeEvents(job) {
       text: capital(generation.reason || `generation ${generation.number} formed`),
       more: !job.spec.script && source(generation.checkpoint_step),
     },
+    job.status === "PAUSED" && { at: job.changed_at, tone: TONE.PAUSED, text: "Paused" },
     { at: job.started_at, text: "Started" },
     { at: job.finished_at, tone: TONE[job.status], text: `${capital(standing(job).toLowerCase())}: ${job.reason}` },
     { at: job.created_at, text: "Submitted" },

@@ -113,14 +113,14 @@ function metricsCard(data, signal) {
   let wanted = null;
 
   function draw() {
-    const names = [...data.series.keys()].sort();
+    const names = data.metricNames;
     const metric = chooseMetric(names, wanted);
     const { points = [], wholeFrom } = data.series.get(metric) ?? {};
     show(
       choice,
       tabs("Metric", names, metric, (name) => {
         wanted = name;
-        draw();
+        reload();
       }),
     );
     plot.draw({
@@ -134,12 +134,13 @@ function metricsCard(data, signal) {
   }
 
   async function load() {
-    await data.fetchMetrics();
+    await data.fetchMetrics(chooseMetric(data.metricNames, wanted));
     draw();
     return needsPolling(data);
   }
   const element = card("Metrics", choice, problemBox, el("div", { class: "pad" }, plot.element));
-  return { element, draw, reload: poll(load, { signal, problemBox }) };
+  const reload = poll(load, { signal, problemBox });
+  return { element, draw, reload };
 }
 
 function logCard(data, signal) {

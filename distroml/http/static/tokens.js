@@ -2,7 +2,7 @@
 
 import { get, poll, write } from "./api.js";
 import { el, show } from "./dom.js";
-import { ago, dateAndTime } from "./format.js";
+import { dateAndTime } from "./format.js";
 import { dialog, field, select } from "./forms.js";
 import { ALL_PROJECTS, ROLES, may } from "./session.js";
 import { button, card, empty, forScreenReaders, pill, table, tabs } from "./widgets.js";
@@ -49,7 +49,7 @@ function tokenTable(tokens, caller, reload) {
     el("strong", {}, token.name),
     " ",
     isOwn(token) && pill("this session", "go"),
-    el("div", { class: "soft mono" }, token.token_id),
+    el("div", { class: "soft mono nowrap" }, token.token_id),
   ];
   const rolesOf = (token) =>
     Object.entries(token.roles).map(([project, role]) => el("div", {}, `${role} in ${projectName(project)}`));
@@ -63,7 +63,7 @@ function tokenTable(tokens, caller, reload) {
   const columns = [
     ["Name", nameOf, "text"],
     ["Roles", rolesOf, "text"],
-    ["Last used", (token) => (token.last_used_at ? ago(token.last_used_at) : "never"), "nowrap"],
+    ["Last used", (token) => (token.last_used_at ? dateAndTime(token.last_used_at) : "never"), "nowrap"],
     ["Expires", (token) => (token.expires_at ? dateAndTime(token.expires_at) : "never"), "nowrap"],
     ["Created", (token) => dateAndTime(token.created_at), "nowrap soft"],
     [forScreenReaders("Actions"), actionOf, "right"],
