@@ -17,7 +17,11 @@ from distroml.tokens import new_token
 from tests.dashboard.tab import MARKUP, WAIT_S, Tab
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(360),
+    pytest.mark.asyncio(loop_scope="module"),
+]
 
 SCRIPT = """
 import math, pathlib, signal, sys

@@ -73,6 +73,7 @@ function tokenTable(tokens, caller, reload) {
 
 function create(caller, projects, reload) {
   const allowed = [...projects, ALL_PROJECTS].filter((project) => may(caller, "admin", project));
+  const latest = caller.token_id && !may(caller, "admin", ALL_PROJECTS) ? "when your own token does" : "never";
   dialog({
     title: "New token",
     content: [
@@ -97,7 +98,7 @@ function create(caller, projects, reload) {
         ),
         "read sees jobs; submit also runs them; admin also makes tokens.",
       ),
-      field("Expires", select("days", [...LIFETIMES, ["", "never"]], 90)),
+      field("Expires", select("days", [...LIFETIMES, ["", latest]], 30)),
     ],
     confirm: "Create token",
     submit: ({ name, project, role, days }) =>
