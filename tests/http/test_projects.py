@@ -44,3 +44,10 @@ async def test_a_job_beyond_the_quota_is_forbidden(api: Api) -> None:
     reply = await api.call("POST", "/api/jobs", json={"resources": {"workers": 2}})
     assert reply.status == 403
     assert "a quota of 1 slot" in reply.json["detail"]
+
+
+async def test_a_script_counts_as_gpus_only_under_such_a_quota(api: Api, node: MemoryNode) -> None:
+    node.run(node.submit("job-1", script="python train.py"))
+    for limit, used in ((8, 2), (None, 0)):
+        reply = await api.call("PATCH", "/api/projects/default", json={"quota": {"gpus": limit}})
+        assert reply.json["usage"]["gpus"] == used
