@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Iterator
 from functools import cached_property
 from types import FunctionType, ModuleType
-from typing import Any, get_type_hints
+from typing import Any, get_overloads, get_type_hints
 
 import msgspec
 
@@ -175,8 +175,12 @@ class _AsIs(str):
 
 
 def _signature(function: Any, *, bound: bool = False) -> str:
-    """As Python writes it, without ``self``; a default that is no plain value is shown as an ellipsis."""
-    signature = inspect.signature(function)
+    """As Python writes it, without ``self``; a default that is no plain value is shown as an ellipsis.
+
+    Of overloads it is the first, so a new one goes after those that callers have.
+    """
+    overloads = get_overloads(function) if isinstance(function, FunctionType) else ()
+    signature = inspect.signature(overloads[0] if overloads else function)
     hidden = _hidden(function) if inspect.isclass(function) else ()
     parameters = [_plain(one) for one in signature.parameters.values() if one.name not in hidden]
     returns = signature.return_annotation
