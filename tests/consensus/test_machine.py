@@ -43,6 +43,7 @@ from tests.builders import (
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.test_folders import commit_folder
 from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
+from tests.consensus.test_projects import PROJECT_COMMANDS
 from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
 from tests.consensus.test_worker_groups import WORKER_GROUP_COMMANDS
 
@@ -877,6 +878,7 @@ _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
     WORKER_GROUP_COMMANDS,
     ACCOUNT_COMMANDS,
+    PROJECT_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
