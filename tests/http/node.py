@@ -11,7 +11,6 @@ from typing import Any, cast
 
 import aiohttp
 import msgspec
-from aiohttp import web
 from msgspec.structs import replace
 
 from distroml import levels
@@ -34,6 +33,7 @@ from distroml.http.auth.authenticator import Authenticator
 from distroml.http.group_waits import GroupWaits
 from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
+from distroml.http.routes.served import ROUTES
 from distroml.http.services import (
     Counter,
     HistoryBatch,
@@ -378,14 +378,15 @@ _Answered = tuple[str, str, int]
 def watch_answers(server: HttpServer) -> set[_Answered]:
     """Every answer that a server gives at one of its paths from now on: method, path as in the document, status."""
     seen: set[_Answered] = set()
+    routes, counts = {route.name: route for route in ROUTES}, server.shared.telemetry.requests
+    count = counts.answered
 
-    async def note(request: web.Request, response: web.StreamResponse) -> None:
-        route = request.match_info.route
-        if route.resource is not None and request.method != "OPTIONS":
-            method = "GET" if request.method == "HEAD" else request.method
-            seen.add((method, route.resource.canonical, response.status))
+    def note(method: str, name: str, status: int, duration_s: float | None) -> None:
+        if route := routes.get(name):
+            seen.add((route.method, route.path, status))
+        count(method, name, status, duration_s)
 
-    server.app.on_response_prepare.append(note)
+    counts.answered = note  # type: ignore[assignment]
     return seen
 
 
