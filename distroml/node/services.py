@@ -139,24 +139,23 @@ class NodeServices:
         parts = self._parts
         if parts.stopping():
             return False, "this node is stopping"
-        status = parts.raft.status()
-        if not status.healthy:
-            return False, status.reason
-        if status.leader is None:
-            return False, status.awaits or "no leader is known"
+        if trouble := parts.raft.trouble:
+            return False, trouble
+        if parts.raft.leader is None:
+            return False, parts.raft.status().awaits or "no leader is known"
         if not self.caught_up():
             return False, "this node has not applied the whole log since it started"
         return True, ""
 
     def health(self) -> Mapping[str, Any]:
-        status = self._parts.raft.status()
+        trouble = self._parts.raft.trouble
         return {
             "incarnation": self._parts.incarnation,
             "uptime_s": round(time.monotonic() - self._started, 1),
             "pid": os.getpid(),
-            "raft_healthy": status.healthy,
-            "raft_reason": status.reason,
-            "raft_snapshot_error": status.snapshot_error,
+            "raft_healthy": not trouble,
+            "raft_reason": trouble,
+            "raft_snapshot_error": self._parts.raft.snapshot_error,
             "warm": self._parts.warm(),
         }
 
