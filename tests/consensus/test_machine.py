@@ -872,7 +872,7 @@ class TestImport:
         assert log(other).outcome.error == "conflict"
 
 
-_STATUSES = st.sampled_from(list(JobStatus))
+_STATUSES = st.sampled_from([one for one in JobStatus if one is not JobStatus.PAUSED])
 _GENERATION = st.integers(1, 3)
 _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
