@@ -14,7 +14,7 @@ settings.load_profile("shared")
 
 # Neither tests nor the programs that they start may use the login of whoever runs them. Nothing can be saved here.
 os.environ["DISTROML_CREDENTIALS_FILE"] = f"{os.devnull}/credentials.json"
-for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP"):
+for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP", "PROJECT"):
     os.environ.pop(f"DISTROML_{_name}", None)
 
 LONG = (
@@ -22,6 +22,7 @@ LONG = (
     "integration/test_deaths.py",
     "runtime/worker",
     "integration",
+    "runtime/isolation",
     "runtime/elastic",
     "runtime/script",
     "runtime/checkpoint/test_crashes.py",

@@ -28,6 +28,7 @@ FIRST = "2bc8b45"
 """The first commit whose promises hold; see docs/compatibility.md."""
 AT_LEVEL_2 = "f1f4591"
 """One of those that know level 2 and nothing newer."""
+AT_LEVEL_4 = "6fe288a"
 
 _IMPORTS = re.compile(r"^(\s*(?:from|import) )(distroml|pysyncobj)\b", re.MULTILINE)
 

@@ -25,7 +25,7 @@ from distroml.http.routes.jobs import bytes_of
 from distroml.model import Cause, FailureKind, JobStatus
 from distroml.spec import EarlyStopping, Hyperparameters, InitFrom, JobSpec
 from tests.builders import Log, checkpoint, fail, form, members, node, running, submit
-from tests.compat.versions import AT_LEVEL_2, FIRST, need_package
+from tests.compat.versions import AT_LEVEL_2, AT_LEVEL_4, FIRST, need_package
 from tests.consensus import first_version_driver
 from tests.consensus.first_version import FirstVersion
 from tests.consensus.live import LiveCluster, free_addresses, until
@@ -59,7 +59,8 @@ def _entries(commands: list[c.AnyCommand], level: int = levels.FIRST) -> list[by
 def _applied(blob: bytes | None, entries: list[bytes]) -> tuple[list[str], list[Any], bytes]:
     """What the present version makes of them, in the words of the first one."""
     digests, outcomes, snapshot = first_version_driver.applied(blob, entries)
-    return digests, msgspec.to_builtins(outcomes), snapshot
+    known = levels.as_of(decode_state(snapshot).level, tuple(outcomes))
+    return digests, [*msgspec.to_builtins(known)], snapshot
 
 
 _WITH_STEP = st.builds(
@@ -150,7 +151,7 @@ class TestBesideTheFirstVersion:
             for field in fields
             if kind in then and field not in then[kind]
         }
-        assert added == levels.FIELDS.keys()
+        assert added == {one for one in levels.FIELDS if one.split(".")[0] in (*then, "Requested")}
         assert {one for one in commands if one not in then} - {"RaiseLevel"} == (
             levels.COMMANDS.keys()
         )
@@ -160,19 +161,26 @@ class TestBesideTheFirstVersion:
         assert gone == []
 
 
-def test_nodes_that_know_level_2_make_the_same_state_of_any_log_at_that_level() -> None:
-    version = FirstVersion(need_package(AT_LEVEL_2))
+@pytest.mark.parametrize(("level", "commit"), [(2, AT_LEVEL_2), (4, AT_LEVEL_4)])
+def test_nodes_that_know_an_earlier_level_make_the_same_state_of_any_log_at_that_level(
+    level: int, commit: str
+) -> None:
+    version = FirstVersion(need_package(commit))
 
     @settings(max_examples=25, deadline=None)
     @given(_COMMANDS)
     def compare(commands: list[c.AnyCommand]) -> None:
-        entries = _entries([*_START, *commands], level=2)
+        entries = _entries([*_START, *commands], level)
         digests, outcomes, snapshot = _applied(None, entries)
         assert [digests, outcomes, snapshot] == version.ask("applied", None, entries)
         assert _applied(snapshot, [])[0] == digests[-1:]
 
     try:
         compare()
+        then, now = version.ask("fields"), first_version_driver.fields()
+        for kind in then:
+            for field in {*now[kind]} - {*then[kind]}:
+                assert levels.of_field(_struct(kind), field) > level, f"{kind}.{field} has no level"
     finally:
         version.close()
 
