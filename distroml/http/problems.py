@@ -11,7 +11,6 @@ import inspect
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -27,8 +26,6 @@ REQUEST_ID = web.RequestKey("request_id", str)
 RESPONSE_BEGUN = web.RequestKey("response_begun", bool)
 """Set with the headers of a response: no other can follow on its connection."""
 RETRY_AFTER_S = 1
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _ids = random.Random()
 _log = logging.getLogger(__name__)
@@ -107,7 +104,7 @@ def from_outcome(slug: str, detail: str) -> DistroMLError:
 
 def new_request_id() -> str:
     """16 hex digits that join an answer to the node's log."""
-    return _ids.randbytes(8).hex()
+    return _ids.getrandbits(64).to_bytes(8).hex()
 
 
 def request_id_of(request: web.BaseRequest) -> str:

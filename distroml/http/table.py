@@ -30,6 +30,8 @@ from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.history.newest import Newest
 
+_NOTHING_YET = Newest()
+
 
 class Access(StrEnum):
     """Who may use a route.
@@ -146,11 +148,6 @@ class Route(Struct, frozen=True, kw_only=True):
     head: bool = True
     """A GET also answers HEAD."""
 
-    @property
-    def pattern(self) -> str:
-        """The path for the router: that of a file has slashes in it, and any other character."""
-        return self.path.replace("{path}", r"{path:[\s\S]+}")
-
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:
     """A JSON response of anything msgspec encodes; NaN and infinities become null."""
@@ -215,5 +212,5 @@ def check_project_role(caller: Caller, role: Role, name: str, state: ClusterStat
 async def newest_of(call: Call, job: Job, *, one_of_many: bool = False) -> Newest:
     """What a job's rank 0 reported last (``History.newest``); nothing before it started."""
     if not job.started_at:
-        return Newest()
+        return _NOTHING_YET
     return await call.services.history.newest(job.job_id, one_of_many=one_of_many)

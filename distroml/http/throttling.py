@@ -15,6 +15,13 @@ MAX_BUCKETS = 16_384
 """Beyond these, the caller that has been quiet longest is forgotten."""
 
 
+class _Bucket(Struct, gc=False):
+    """How many requests were left, and when."""
+
+    left: float
+    at_s: float
+
+
 class RateLimit:
     """A token bucket for each key.
 
@@ -28,18 +35,15 @@ class RateLimit:
         self.refused = 0
         self._per_s = per_s
         self._burst = max(1.0, per_s * BURST_S)
-        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
-        """How many requests were left, and when."""
+        self._buckets: OrderedDict[str, _Bucket] = OrderedDict()
 
     def take(self, key: str, now_s: float) -> None:
         """Count a request. Raises TooManyRequests, which does not count as one."""
         if not self._per_s:
             return
-        left, then_s = self._buckets.pop(key, None) or (self._burst, now_s)
-        left = min(self._burst, left + (now_s - then_s) * self._per_s)
-        self._buckets[key] = (left - 1 if left >= 1 else left, now_s)
-        if len(self._buckets) > MAX_BUCKETS:
-            self._buckets.popitem(last=False)
+        bucket = self._buckets.get(key) or self._add(key, now_s)
+        self._buckets.move_to_end(key)
+        left = bucket.left + (now_s - bucket.at_s) * self._per_s
         if left < 1:
             self.refused += 1
             wait_s = math.ceil((1 - left) / self._per_s)
@@ -48,6 +52,12 @@ class RateLimit:
                 f"--{self.what}-rate-limit; nothing was done. Try again in {wait_s} s.",
                 retry_after_s=wait_s,
             )
+        bucket.left, bucket.at_s = (left if left < self._burst else self._burst) - 1, now_s
+
+    def _add(self, key: str, now_s: float) -> _Bucket:
+        if len(self._buckets) == MAX_BUCKETS:
+            self._buckets.popitem(last=False)
+        return self._buckets.setdefault(key, _Bucket(self._burst, now_s))
 
 
 class Gate:

@@ -16,6 +16,7 @@ from distroml.consensus.state import decode_state, digest_state, encode_state
 from distroml.http import problems
 from distroml.http.app import ROUTES, HttpServer
 from distroml.http.limits import HttpSettings
+from distroml.http.router import Router
 from distroml.http.table import Access
 from tests.http.node import (
     WAIT_S,
@@ -211,12 +212,9 @@ async def test_openapi_describes_exactly_what_is_served(api: Api) -> None:
         for method in operations
     }
     assert listed == {(route.method, route.path) for route in ROUTES}
-    served_paths = {
-        (route.method, route.resource.canonical)
-        for route in api.server.app.router.routes()
-        if route.method not in ("HEAD", "OPTIONS") and route.resource
-    }
-    assert listed == served_paths
+    router = Router(ROUTES)
+    for route in ROUTES:
+        assert router.find(route.method, re.sub(r"{\w+}", "1", route.path))[0] is route
     ids = [op["operationId"] for ops in described["paths"].values() for op in ops.values()]
     assert len(ids) == len(set(ids))
 

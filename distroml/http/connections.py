@@ -1,0 +1,120 @@
+"""aiohttp's low-level server, with the limit on connections and the headers that every response of a node carries."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from aiohttp import hdrs, web
+from aiohttp.web_protocol import RequestHandler
+from multidict import istr
+
+from distroml.errors import InvalidRequest
+from distroml.http import limits, problems
+from distroml.http.crowd import refusal
+from distroml.http.services import Services
+
+READ_BYTES = 64 * 1024
+"""asyncio allocates this much for each read. Its own 256 KiB are so large that malloc may ask the kernel each time."""
+
+_NODE = istr("X-DistroML-Node")
+_INDEX = istr(limits.INDEX_HEADER)
+_REQUEST_ID = istr(problems.REQUEST_ID_HEADER)
+_TYPE_OPTIONS = istr("X-Content-Type-Options")
+_log = logging.getLogger(__name__)
+
+
+class Request(web.Request):
+    """A request that belongs to no ``web.Application``."""
+
+    ATTRS = web.Request.ATTRS | {"match_info"}
+    match_info: Any = None
+    """The parameters in its path."""
+    _protocol: _Protocol
+
+    async def _prepare_hook(self, response: web.StreamResponse) -> None:
+        """aiohttp calls this before it sends the headers of any response."""
+        services, headers = self._protocol.services, response.headers
+        if not isinstance(response, web.Response):
+            # It is streamed, and its handler goes on. nginx would buffer some KiB first, unless it is told otherwise.
+            self[problems.RESPONSE_BEGUN] = True
+            headers[_REQUEST_ID] = problems.request_id_of(self)
+            if response.content_length is None:
+                headers.setdefault("X-Accel-Buffering", "no")
+        headers[_NODE] = services.name
+        headers.setdefault(_INDEX, str(services.state().index))
+        headers.setdefault(_REQUEST_ID, problems.new_request_id())
+        headers.setdefault(_TYPE_OPTIONS, "nosniff")
+        headers.setdefault(hdrs.CACHE_CONTROL, "no-store")
+
+
+class Server(web.Server):
+    """Makes a ``_Protocol`` per connection, and gives each ``Request`` to ``handler``."""
+
+    def __init__(
+        self, services: Services, handler: Callable[[Any], Awaitable[web.StreamResponse]]
+    ) -> None:
+        loop, most_bytes = asyncio.get_running_loop(), services.settings.body_max_bytes
+        super().__init__(
+            handler, request_factory=partial(Request, loop=loop, client_max_size=most_bytes)
+        )
+        self._services = services
+
+    def __call__(self) -> RequestHandler:
+        return _Protocol(
+            self,
+            self._services,
+            loop=asyncio.get_running_loop(),
+            access_log=None,
+            keepalive_timeout=self._services.settings.keepalive_timeout_s,
+            max_line_size=limits.MAX_LINE_BYTES,
+            max_field_size=limits.MAX_HEADER_BYTES,
+            max_headers=limits.MAX_HEADERS,
+        )
+
+
+class _Protocol(RequestHandler):
+    """One connection; answers what cannot be parsed with a problem document."""
+
+    __slots__ = ("services",)
+
+    def __init__(self, manager: web.Server, services: Services, **kwargs: Any) -> None:
+        super().__init__(manager, **kwargs)
+        self.services = services
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin to serve it, unless there are too many."""
+        most = self.services.settings.connections_max
+        if self._manager is None or len(self._manager.connections) < most:
+            if hasattr(transport, "max_size"):
+                transport.max_size = READ_BYTES
+            super().connection_made(transport)
+            return
+        self._manager = None  # nothing was begun, so there will be nothing to end
+        self._force_close = True
+        assert isinstance(transport, asyncio.WriteTransport)
+        transport.write(refusal(most))
+        transport.close()
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """As the base class says: called for parse errors and for what escaped a handler."""
+        if request.writer.output_size > 0:
+            raise ConnectionError("an answer is on its way already")
+        if status >= 500:
+            response = problems.respond_defect(request, exc or RuntimeError("no exception"))
+        else:
+            _log.debug("unreadable request from %s: %s", request.remote, message)
+            first = (message or "").strip().splitlines()[:1] or ["no details"]
+            detail = f"This is not a valid HTTP request: {first[0][:200]}"
+            response = problems.respond(request, InvalidRequest(detail))
+        response.force_close()
+        return response

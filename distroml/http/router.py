@@ -1,0 +1,54 @@
+"""From a method and a path to their route. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from distroml.http.table import Route
+
+
+class Router:
+    """A path without parameters wins; among the others, the first in the table."""
+
+    def __init__(self, routes: Iterable[Route]) -> None:
+        self._plain: dict[tuple[str, str], Route] = {}
+        self._patterns: dict[str, list[tuple[re.Pattern[str], Route]]] = {}
+        for route in routes:
+            for method in (
+                ("GET", "HEAD") if route.method == "GET" and route.head else (route.method,)
+            ):
+                patterns = self._patterns.setdefault(method, [])
+                if "{" in route.path:
+                    patterns.append((_pattern(route.path), route))
+                else:
+                    self._plain[method, route.path] = route
+
+    def find(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
+        """The route, if there is one, and the parameters in the path.
+
+        Args:
+            path: decoded, except for ``%2F`` and ``%25``.
+        """
+        if route := self._plain.get((method, path)):
+            return route, {}
+        for pattern, route in self._patterns.get(method, ()):
+            if match := pattern.fullmatch(path):
+                found = match.groupdict()
+                if "%" in path:
+                    found = {name: _decoded(value) for name, value in found.items()}
+                return route, found
+        return None, {}
+
+    def methods_of(self, path: str) -> list[str]:
+        return [method for method in self._patterns if self.find(method, path)[0]]
+
+
+def _pattern(path: str) -> re.Pattern[str]:
+    """A parameter is one segment. Only ``{path}``, that of a file, has slashes and any other character."""
+    text = re.escape(path).replace(r"\{path\}", "(?P<path>.+)")
+    return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>[^{}/]+)", text), re.DOTALL)
+
+
+def _decoded(value: str) -> str:
+    return value.replace("%2F", "/").replace("%25", "%")
