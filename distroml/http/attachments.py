@@ -41,8 +41,8 @@ async def send(call: Call, response: web.StreamResponse, data: bytes) -> None:
     """
     try:
         for begin in range(0, len(data), WRITE_BYTES):
-            if call.closing.refusal is not None:
-                raise call.closing.refusal
+            if refusal := call.closing_without_expiry.refusal:
+                raise refusal
             async with asyncio.timeout(call.settings.stream_send_timeout_s):
                 await response.write(data[begin : begin + WRITE_BYTES])
     except (TimeoutError, DistroMLError):

@@ -40,7 +40,7 @@ async def patient_answer(call: Call, work: Coroutine[Any, Any, Any]) -> web.Stre
 async def _beating(call: Call, doing: asyncio.Task[Any]) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": limits.JSON_TYPE})
     await response.prepare(call.request)
-    closing = asyncio.create_task(call.closing.wait())
+    closing = asyncio.create_task(call.closing_without_expiry.wait())
     try:
         async with asyncio.timeout(MAX_WORK_S):
             while not doing.done() and not closing.done():
@@ -56,7 +56,7 @@ async def _beating(call: Call, doing: asyncio.Task[Any]) -> web.StreamResponse:
     if body is not None:
         await response.write_eof(body)
     elif call.request.transport is not None:
-        call.request.transport.close()  # the node stops: the client asks another one
+        call.request.transport.close()  # the client asks again, at another node if this one stops
     return response
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.accounts import Caller, Role
 from distroml.consensus.state import ClusterState
@@ -85,6 +86,11 @@ class Call(Struct, frozen=True):
     def closing(self) -> Closing:
         """Set once the node shuts down, or the caller's credentials are no longer accepted."""
         return self.shared.lasting.closing(self.request, self.caller)
+
+    @property
+    def closing_without_expiry(self) -> Closing:
+        """``closing`` for an answer that cannot be resumed: a provider's token may live shorter than it takes."""
+        return self.shared.lasting.closing(self.request, replace(self.caller, expires_at=None))
 
     @property
     def settings(self) -> HttpSettings:
