@@ -277,6 +277,7 @@ def import_(
     *,
     job: str | None = None,
     verify: bool = False,
+    project: str | None = None,
     ctx: Ctx,
 ) -> int:
     """Register the checkpoints that a store has, as those of jobs which have ended; for when a cluster is lost.
@@ -284,8 +285,11 @@ def import_(
     Args:
         job: only those of the job with this id.
         verify: read every byte first, and leave out what does not match.
+        project: the project that gets the jobs, if not the default one.
     """
-    answer = ctx.run(lambda client: client.import_checkpoints(store, job=job, verify=verify))
+    answer = ctx.run(
+        lambda client: client.import_checkpoints(store, job=job, verify=verify, project=project)
+    )
     if ctx.json:
         print_json(answer)
         return 0

@@ -114,6 +114,7 @@ class CheckpointCalls(JobCalls):
         *,
         job: str | None = None,
         verify: bool = False,
+        project: str | None = None,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> Json:
         """Register the checkpoints that a store has, as those of jobs which have ended; may be repeated.
@@ -122,8 +123,10 @@ class CheckpointCalls(JobCalls):
             store: as in a spec's ``checkpointing.store``.
             job: only this one's.
             verify: read every byte first, and leave out what does not match.
+            project: the project that gets the jobs, if not the default one.
         """
-        body = msgspec.json.encode({"store": store, "job": job, "verify": verify})
+        named = {} if project is None else {"project": project}  # older nodes know no such field
+        body = msgspec.json.encode({"store": store, "job": job, "verify": verify, **named})
         return await self._transport.call(
             "POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s
         )

@@ -163,3 +163,12 @@ async def test_a_project_uses_only_the_stores_that_it_was_given(tenants: Tenants
         store: (await submit(tenants, checkpointing={"store": store})).status for store in expected
     }
     assert (await submit(tenants, "root", checkpointing={"store": "s3://bucket"})).status == 201
+
+
+async def test_imported_checkpoints_belong_to_the_named_project(tenants: Tenants) -> None:
+    tenants.forget_vision()
+    for project, status in (("vision", 404), ("speech", 200)):
+        wish, root = {"store": "local", "project": project}, tenants.headers["root"]
+        reply = await tenants.api.call("POST", "/api/checkpoints/import", json=wish, headers=root)
+        assert reply.status == status
+    assert tenants.node.job(JOB).project == "speech"

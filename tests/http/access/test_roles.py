@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 
 import aiohttp
 import msgspec
@@ -14,6 +15,8 @@ from distroml.accounts import Role
 from distroml.http.limits import JSON_TYPE
 from distroml.http.routes.served import ROUTES
 from distroml.http.table import Access
+from distroml.model import Job
+from distroml.trees import Entry
 from tests.http.access.rules import CALLERS, STATUSES
 from tests.http.access.tenants import OWN_JOB, Tenants
 from tests.http.auth.tokens import bearer, id_of, make_token
@@ -51,7 +54,7 @@ async def test_the_role_counts_for_a_job_that_this_node_has_yet_to_hear_of(
     tenants: Tenants,
 ) -> None:
     node = tenants.node
-    await tenants.api.get("/api/whoami", headers=tenants.headers["read"])
+    await tenants.api.get("/api/whoami", headers=tenants.headers["read"])  # which catches up too
     node.behind = lambda: "late" in node.state().jobs or node.submit("late", project="vision")
     reply = await tenants.api.call("DELETE", "/api/jobs/late", headers=tenants.headers["read"])
     assert (reply.status, node.job("late").terminal) == (403, False)
@@ -111,3 +114,19 @@ async def test_streams_end_with_their_token(tenants: Tenants, end: str) -> None:
             pass
         assert message.data == aiohttp.WSCloseCode.POLICY_VIOLATION
         assert not other.content.is_eof()
+
+
+async def test_a_download_ends_when_its_token_is_revoked(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api, token = tenants.api, make_token(tenants.node, {"vision": "read"})
+
+    async def contents(job: Job, entry: Entry) -> AsyncIterator[bytes]:
+        yield b"x"
+        await api.call("DELETE", f"/api/tokens/{id_of(token)}", headers=tenants.headers["root"])
+        assert (await api.get("/api/jobs", headers=bearer(token))).status == 401
+        yield b"x" * (entry.size_bytes - 1)
+
+    monkeypatch.setattr(tenants.node.job_files, "contents", contents)
+    with pytest.raises(aiohttp.ClientError):
+        await api.get(f"/api/jobs/{JOB}/files/train.py", headers=bearer(token))
