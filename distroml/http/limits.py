@@ -44,7 +44,7 @@ MAX_QUERY_PAIRS = 64
 TOKEN_RATE_PER_S = 2000.0
 """Far more than dashboards and sweeps send, and well below what a node can answer."""
 ADDRESS_RATE_PER_S = 4000.0
-"""More than a token's, so that one token cannot use up the rate of a host that several people share."""
+"""More than a token's, since several people may share a host."""
 KEY_HEADER = "Idempotency-Key"
 INDEX_HEADER = "X-DistroML-Index"
 """Log index applied when the answer was made; a handler that awaits after it took the state sets it itself."""

@@ -109,7 +109,9 @@ def new_request_id() -> str:
 
 def request_id_of(request: web.BaseRequest) -> str:
     """The id given to this request, made on first use."""
-    return request.setdefault(REQUEST_ID, new_request_id())
+    if REQUEST_ID not in request:
+        request[REQUEST_ID] = new_request_id()
+    return request[REQUEST_ID]
 
 
 def respond(request: web.BaseRequest, error: DistroMLError) -> web.Response:

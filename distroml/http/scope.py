@@ -1,11 +1,11 @@
 """A node as one caller may see it. Handlers get no other, so one that forgets to filter reveals nothing.
 
-Nothing is copied: finding one job costs the same however many there are.
+It is filtered as it is read: finding one job costs the same however many there are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, ValuesView
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -122,7 +122,15 @@ class _Filtered(Mapping[str, _V]):
         return value
 
     def __iter__(self) -> Iterator[str]:
-        return (key for key, value in self._whole.items() if self._passes(key, value))
+        return iter(self._passing())
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return len(self._passing())
+
+    def values(self) -> ValuesView[_V]:
+        """In one pass; the inherited method would look each key up again."""
+        return self._passing().values()
+
+    def _passing(self) -> dict[str, _V]:
+        passes = self._passes
+        return {key: value for key, value in self._whole.items() if passes(key, value)}

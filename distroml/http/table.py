@@ -75,7 +75,7 @@ class Call(Struct, frozen=True):
     @property
     def services(self) -> Services:
         """The node as the caller may see it."""
-        return self.scope  # type: ignore[return-value]  # it forwards the members that it lacks
+        return self.scope
 
     @property
     def streams(self) -> Share:

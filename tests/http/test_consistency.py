@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.http.callers import add_project
 from tests.http.node import Api, Raft
 
 
@@ -33,3 +34,8 @@ async def test_without_a_leader_an_unknown_job_is_just_that(api: Api) -> None:
     api.node.raft_view = Raft(leader=None, role="candidate")
     refused = await api.get("/api/jobs/job-1")
     assert (refused.status, refused.json["type"]) == (404, "/problems/not-found")
+
+
+async def test_a_project_that_was_just_made_at_another_node_takes_a_job(api: Api) -> None:
+    api.node.behind = lambda: add_project(api.node, "vision")
+    assert (await api.call("POST", "/api/jobs", json={"project": "vision"})).status == 201

@@ -83,6 +83,9 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     """Queue a job in the project that the caller means."""
     # Clients send all fields, so the default cannot be told from no choice.
     chosen = None if spec.project == DEFAULT_PROJECT else spec.project
+    if chosen is not None and call.services.state().project(chosen) is None:
+        # It may have been made at another node a moment ago.
+        await call.services.read_barrier(call.settings.write_timeout_s)
     placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
     state = call.services.state()
     check_store(call.caller, state, placed)
