@@ -152,7 +152,7 @@ CASES: list[tuple[str, str, bytes | None, dict[str, str], int, str, str | None]]
     ("GET", "/problems/none", None, {}, 404, "not-found", None),
     # methods
     ("PUT", "/api/jobs", spec(), JSON, 405, "method-not-allowed", None),
-    ("PATCH", "/api/jobs/job-1", b"{}", JSON, 405, "method-not-allowed", None),
+    ("PUT", "/api/jobs/job-1", b"{}", JSON, 405, "method-not-allowed", None),
     ("DELETE", "/api/jobs", None, {}, 405, "method-not-allowed", None),
     ("POST", "/health", None, {}, 405, "method-not-allowed", None),
     ("TRACE", "/api/jobs", None, {}, 405, "method-not-allowed", None),
@@ -313,5 +313,5 @@ async def test_head_and_options(api: Api) -> None:
     head = await api.call("HEAD", f"/api/jobs/{job_id}")
     assert (head.status, head.body) == (200, b"")
     options = await api.call("OPTIONS", f"/api/jobs/{job_id}")
-    assert (options.status, options.headers["Allow"]) == (204, "DELETE, GET, HEAD, OPTIONS")
+    assert (options.status, options.headers["Allow"]) == (204, "DELETE, GET, HEAD, OPTIONS, PATCH")
     assert (await api.call("HEAD", f"/api/jobs/{job_id}/stream")).status == 405
