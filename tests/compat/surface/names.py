@@ -27,6 +27,9 @@ CATCHABLE = ("builtins", "distroml.errors")
 """Where classes of errors are from that people name in ``except``."""
 CALLED = frozenset({"__enter__", "__aenter__"})
 """Names with underscores that users call all the same."""
+_OVERLOADED_LATER = {"CheckpointManager.save_async"}
+"""Their first overload is what was recorded; the others return something else only for new kinds of arguments."""
+
 NOT_FOR_USERS = {
     "DistroMLError": "title",
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
@@ -175,12 +178,10 @@ class _AsIs(str):
 
 
 def _signature(function: Any, *, bound: bool = False) -> str:
-    """As Python writes it, without ``self``; a default that is no plain value is shown as an ellipsis.
-
-    Of overloads it is the first, so a new one goes after those that callers have.
-    """
-    overloads = get_overloads(function) if isinstance(function, FunctionType) else ()
-    signature = inspect.signature(overloads[0] if overloads else function)
+    """As Python writes it, without ``self``; a default that is no plain value is shown as an ellipsis."""
+    if getattr(function, "__qualname__", "") in _OVERLOADED_LATER:
+        function = get_overloads(function)[0]
+    signature = inspect.signature(function)
     hidden = _hidden(function) if inspect.isclass(function) else ()
     parameters = [_plain(one) for one in signature.parameters.values() if one.name not in hidden]
     returns = signature.return_annotation
