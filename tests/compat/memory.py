@@ -14,6 +14,7 @@ from distroml.client import AsyncClient
 
 MAX_POINTS = 10_000
 MAX_LINES = 1_000
+TEAM = "vision"
 
 
 async def remembered(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, Any]:
@@ -23,6 +24,23 @@ async def remembered(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, 
         jobs: a name of each → its id.
     """
     return {name: await _of_job(client, job_id) for name, job_id in jobs.items()}
+
+
+async def of_team(client: AsyncClient) -> dict[str, Any]:
+    """What is stored of one project. Its group of external workers is left out, since that expires."""
+    jobs = (await client.jobs(project=TEAM))["jobs"]
+    return {
+        "project": await client.project(TEAM),
+        "jobs": [
+            {name: job[name] for name in ("status", "tags", "notes", "submitted_by")}
+            for job in jobs
+        ],
+        "tokens": [
+            one for one in (await client.tokens(ended=True))["tokens"] if TEAM in one["roles"]
+        ],
+        "webhooks": await client.webhooks(project=TEAM),
+        "audit": await client.audit(project=TEAM),
+    }
 
 
 async def _of_job(client: AsyncClient, job_id: str) -> dict[str, Any]:

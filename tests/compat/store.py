@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.compat.memory import machine, remembered
+from tests.compat.memory import TEAM, machine, of_team, remembered
 from tests.compat.versions import NotInClone, package_at
 from tests.integration.jobs import until_checkpoint, until_status, until_step
 
@@ -52,6 +52,8 @@ class Known(Struct, frozen=True):
     """What came of these after the same nodes had been started again."""
     machine: str
     """On which they ran; elsewhere the same training may end in other bits."""
+    team: dict[str, Any] = {}
+    """As of ``memory.of_team``; empty for versions without accounts."""
 
 
 def open_archive(path: Path, folder: Path) -> Known:
@@ -105,6 +107,23 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     return jobs
 
 
+async def _found_team(client: AsyncClient) -> None:
+    """A project with one of everything. Its only job is paused, so its webhook is never called."""
+    await client.create_project(TEAM, quota={"slots": 2})
+    await client.create_token("researcher", {TEAM: "submit"})
+    await client.revoke_token((await client.create_token("former", {TEAM: "read"}))["token_id"])
+    await client.allow_destinations("hooks.invalid")
+    await client.add_webhook("https://hooks.invalid/team", project=TEAM)
+    await client.webhook_secret(project=TEAM)
+    spec = small_job("paused", steps=1_000_000, every=100_000) | {"project": TEAM}
+    job_id = (await client.submit(spec))["job_id"]
+    await client.label(job_id, tags={"data": "v2"}, notes="kept")
+    await client.pause(job_id)
+    worker = await client.register_worker("outside", "w0", rank=0, world_size=1, project=TEAM)
+    await client.report_checkpoint(worker, 7, path="step-7", sha256="ab" * 32, size_bytes=1)
+    await client.leave_worker_group(worker)
+
+
 async def _begin(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     """A job that trains and has a checkpoint, and one that waits for its slots."""
     specs = (small_job("running", steps=400, every=50), small_job("queued", steps=60, every=20))
@@ -155,22 +174,24 @@ async def make(commit: str, target: Path) -> None:
     arguments = ["--snapshot-entries", str(SNAPSHOT_ENTRIES)]
     with tempfile.TemporaryDirectory(prefix="distroml-store-") as place:
         folder, fresh = Path(place), target.with_suffix(".new")
-        cluster = LocalCluster(folder, slots=SLOTS, arguments=arguments, environ=environ)
+        cluster = LocalCluster(folder, slots=SLOTS, arguments=arguments, environ=environ, auth=True)
         async with cluster, cluster.client() as client:
+            await _found_team(client)
             ended = await _train(cluster, client)
             before = await _agreed(cluster, ended)
             await _make_snapshots(cluster, client)
+            team = await of_team(client)
             unfinished = await _begin(cluster, client)
             for node in cluster.nodes.values():
                 node.power_off()
             with tarfile.open(fresh, "w:xz", preset=9) as tar:
-                for name in cluster.nodes:
+                for name in (*cluster.nodes, "admin-token"):
                     tar.add(folder / name, name, filter=_stored)
                 for node in cluster.nodes.values():
                     node.start()
                 await cluster.wait_ready()
                 results = await _results(client, unfinished)
-                _add(tar, KNOWN, Known(ended, before, unfinished, results, machine()))
+                _add(tar, KNOWN, Known(ended, before, unfinished, results, machine(), team))
         fresh.replace(target)
 
 

@@ -12,7 +12,7 @@ from distroml.consensus.snapshot import decode_file
 from distroml.consensus.state import decode_state, encode_state
 from distroml.local_cluster import LocalCluster
 from tests.compat import dying_node
-from tests.compat.memory import forgotten, machine, remembered
+from tests.compat.memory import forgotten, machine, of_team, remembered
 from tests.compat.store import ARCHIVES, SLOTS, Known, open_archive
 from tests.consensus.live import until
 from tests.warm.client import warm
@@ -35,7 +35,10 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
     exact = ["sample_digest", "step", "epoch", "checkpoint_step"]
     if known.machine == machine():
         exact.append("state_digest")
-    async with LocalCluster(tmp_path, **warm(slots=SLOTS)) as cluster, cluster.client() as client:
+    cluster = LocalCluster(tmp_path, auth=bool(known.team), **warm(slots=SLOTS))
+    async with cluster, cluster.client() as client:
+        if known.team:
+            assert forgotten(known.team, await of_team(client)) == []
         stored, found = _stored(known), await remembered(client, known.ended)
         assert forgotten(stored, found) == []
         for name, one in stored.items():  # people compare these as a whole
@@ -71,7 +74,10 @@ async def test_an_opening_that_is_interrupted_anywhere_loses_nothing(
         dying.kill()
     assert dying.exit_code == 0, dying.log_tail()
     assert int(dying.log_tail(1)) > 5
-    async with LocalCluster(tmp_path, slots=0) as cluster, cluster.client("a") as client:
+    async with (
+        LocalCluster(tmp_path, slots=0, auth=bool(known.team)) as cluster,
+        cluster.client("a") as client,
+    ):
         assert forgotten(_stored(known), await remembered(client, known.ended)) == []
 
 
