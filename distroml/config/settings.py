@@ -305,6 +305,15 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="as --auth, with the token in this file as an admin; see 'distroml token generate'"
         ),
     ] = ""
+    stale_reads_ms: Annotated[
+        int,
+        Meta(
+            ge=10_000,
+            le=30 * 86_400_000,
+            description="with accounts: how long reads go on while this node reaches no majority; a token that "
+            "is revoked meanwhile can read here for as long",
+        ),
+    ] = 10_000
     insecure: Annotated[
         bool,
         Meta(

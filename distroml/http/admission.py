@@ -4,6 +4,7 @@ credentials, the rate of its token, its query, catching up with the log, its rol
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Mapping
 
@@ -14,6 +15,7 @@ from distroml.errors import Unavailable
 from distroml.http import limits
 from distroml.http.access import authorize, finds_all
 from distroml.http.addresses import client_address, network_of
+from distroml.http.auth.lease import LEASE_S
 from distroml.http.closing import LastingRequests
 from distroml.http.guards import check_origin
 from distroml.http.job_bodies import JobBodies
@@ -102,9 +104,8 @@ class Admission:
                 f"Node '{services.name}' has just started and does not know all jobs yet; "
                 "try again shortly or at another node."
             )
-        caller = await authenticator.authenticate(
-            request, network_of(address), stale_ok=route.probe
-        )
+        max_age_s = _max_age_s(route, authenticator.stale_reads_s)
+        caller = await authenticator.authenticate(request, network_of(address), max_age_s=max_age_s)
         if caller is NOBODY:
             raise authenticator.missing()
         if caller.subject and route.rate_limited:
@@ -130,3 +131,10 @@ class Admission:
         else:
             await services.read_barrier(services.settings.write_timeout_s)
         return None if finds_all(caller, path, services.state()) else path.get("job_id")
+
+
+def _max_age_s(route: Route, stale_reads_s: float) -> float:
+    """How old a node's knowledge of the tokens may be for a route."""
+    if route.stale_ok:
+        return math.inf
+    return stale_reads_s if route.method == "GET" or route.access is Access.READ else LEASE_S

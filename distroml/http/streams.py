@@ -1,8 +1,8 @@
 """WebSocket and Server-Sent Events over the one source of ``messages``.
 
 A reader that does not take what was sent within ``stream_send_timeout_s`` is dropped (WebSocket close code 1013)
-and may resume with its cursor; nobody waits for it. At the node's shutdown streams close with 1001, and when
-their token is revoked or expires with 1008.
+and may resume with its cursor; nobody waits for it. Streams close with 1001 when the node stops or is cut off, and
+when their token is revoked or expires with 1008.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Annotated
 from aiohttp import WSCloseCode, WSMsgType, web
 from msgspec import Meta
 
-from distroml.errors import InvalidRequest
+from distroml.errors import InvalidRequest, Unavailable
 from distroml.http.limits import Read
 from distroml.http.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
 from distroml.http.table import Call, job_of
@@ -135,6 +135,8 @@ async def _until_over(
     tasks = {sending, closing, *((listening,) if listening else ())}
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if isinstance(call.closing.refusal, Unavailable):
+            return WSCloseCode.GOING_AWAY, "the token has to be checked again; resume at any node"
         if call.closing.refusal is not None:
             return WSCloseCode.POLICY_VIOLATION, "the token is no longer valid"
         if closing.done():

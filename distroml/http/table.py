@@ -148,7 +148,9 @@ class Route(Struct, frozen=True, kw_only=True):
     gated: bool = True
     """Counts against ``requests_max``; probes and streams do not."""
     probe: bool = False
-    """For monitoring: answered while the node is behind or cut off."""
+    """For monitoring: answered while the node catches up after its start."""
+    stale_ok: bool = False
+    """Needed during an outage: goes by the tokens last known, however long the node is cut off."""
     rate_limited: bool = True
     """False where a refusal would pass for a death: probes, and what external workers live by."""
     head: bool = True

@@ -78,6 +78,7 @@ class NodeAccounts:
         first = next(iter(node.state().accounts.tokens.values()))
         _log.info("accounts are on; the first admin token came from %s", first.created_by)
         while True:
+            await node.authenticator.keep_lease()
             await asyncio.sleep(USE_FLUSH_S)
             await self.flush_uses()
 

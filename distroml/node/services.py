@@ -63,7 +63,9 @@ class NodeServices:
             from distroml.http.auth.oidc import OidcVerifier  # PyJWT is an extra
 
             verify_jwt = OidcVerifier(parts.config.oidc).verify
-        self.authenticator = Authenticator(self, verify_jwt=verify_jwt)
+        self.authenticator = Authenticator(
+            self, stale_reads_s=chosen.stale_reads_ms / 1000, verify_jwt=verify_jwt
+        )
 
     @property
     def name(self) -> str:

@@ -24,12 +24,14 @@ from distroml.commands.accounts import InstallAdminToken
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth.attempts import Attempts
-from distroml.http.auth.lease import RENEW_AFTER_S, Lease
+from distroml.http.auth.lease import LEASE_S, RENEW_AFTER_S, Lease
 from distroml.model import Event
 
 COOKIE: Final = "distroml_session"
 USE_RESOLUTION_S: Final = 600.0
 """A token's last use is replicated again once the known one is this old."""
+IDLE_RENEWALS: Final = 20
+"""How often a node without requests renews its lease within ``stale_reads_s``."""
 
 BELOW_LEVEL: Final = (
     "This node was told to ask for tokens, but the cluster cannot have any until its upgrade is "
@@ -53,7 +55,7 @@ class Authenticator:
     """Checks credentials against one node's copy of the replicated state.
 
     Args:
-        closed: ask for credentials even while the state does not say so.
+        stale_reads_s: how long reads and streams go on while this node is cut off.
         verify_jwt: checks bearer values that are not the cluster's own tokens.
     """
 
@@ -61,12 +63,14 @@ class Authenticator:
         self,
         node: _Node,
         *,
-        closed: bool = False,
+        stale_reads_s: float = LEASE_S,
         verify_jwt: Callable[[str], Awaitable[Caller]] | None = None,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.closed = closed
+        self.closed = False
+        """Ask for credentials even while the state does not say so."""
+        self.stale_reads_s = stale_reads_s
         self._node = node
         self._verify_jwt = verify_jwt
         self._clock = clock
@@ -84,17 +88,20 @@ class Authenticator:
 
     @property
     def cookie(self) -> str:
-        """The name of the session cookie. Browsers ignore ports, so each cluster has its own."""
+        """The name of the session cookie. Browsers ignore ports, so each cluster has its own.
+
+        It never changes: the first token is pinned, so it keeps its place even once it is revoked.
+        """
         first = next(iter(self._node.state().accounts.tokens), "")
         return f"{COOKIE}_{tokens.digest(first)[:8]}"
 
     async def authenticate(
-        self, request: web.BaseRequest, address: str, *, stale_ok: bool = False
+        self, request: web.BaseRequest, address: str, *, max_age_s: float = LEASE_S
     ) -> Caller:
         """Who sent a request: ``ANYBODY`` without accounts, ``NOBODY`` without credentials.
 
         Args:
-            stale_ok: go by what this node knows even if it is cut off; for monitoring.
+            max_age_s: how old this node's knowledge of the tokens may be.
 
         Raises:
             Unauthorized: the credentials are not valid.
@@ -106,7 +113,7 @@ class Authenticator:
         header = request.headers.get(hdrs.AUTHORIZATION)
         if header is None and COOKIE not in request.headers.get(hdrs.COOKIE, ""):
             return NOBODY
-        if not (self._lease.holds() or stale_ok or await self._lease.renew()):
+        if not (self._lease.holds(max_age_s) or await self._lease.renew()):
             raise self._cut_off()
         if not (self._node.caught_up() and self._node.state().accounts.required):
             raise self._not_ready()
@@ -133,7 +140,9 @@ class Authenticator:
             while True:
                 changed = self._changed
                 self._check_again(caller)
-                if self.required and not (self._lease.holds() or await self._lease.renew()):
+                if self.required and not (
+                    self._lease.holds(self.stale_reads_s) or await self._lease.renew()
+                ):
                     return self._cut_off()
                 wait_s = RENEW_AFTER_S
                 if caller.expires_at is not None:
@@ -143,6 +152,11 @@ class Authenticator:
                         await changed.wait()
         except DistroMLError as error:
             return error
+
+    async def keep_lease(self) -> None:
+        """Call this regularly, or a long ``stale_reads_s`` would count from the last request."""
+        if self.stale_reads_s > LEASE_S:
+            await self._lease.renew_if_older(self.stale_reads_s / IDLE_RENEWALS)
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Replica listener: wakes those who wait in ``ended``."""

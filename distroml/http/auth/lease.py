@@ -1,8 +1,8 @@
 """How long a node may trust its own copy of the tokens.
 
 A node that is cut off does not learn of revocations. So it accepts credentials only for ``LEASE_S``
-after it last knew that its state was up to date. Requests renew the lease in the background, and a
-node without requests asks nobody.
+after it last knew that its state was up to date; some reads may go on for longer. Requests renew the
+lease in the background.
 """
 
 from __future__ import annotations
@@ -33,12 +33,17 @@ class Lease:
         self._confirmed_s = -math.inf
         self._renewal: asyncio.Task[bool] | None = None
 
-    def holds(self) -> bool:
-        """Whether the state is recent enough. Begins a renewal when that is due."""
+    def holds(self, max_age_s: float) -> bool:
+        """Whether the state is that recent. Begins a renewal when that is due."""
         age_s = self._monotonic() - self._confirmed_s
         if age_s > RENEW_AFTER_S:
             self._renewing()
-        return age_s <= LEASE_S
+        return age_s <= max_age_s
+
+    async def renew_if_older(self, age_s: float) -> None:
+        """Try to renew it, unless it is that recent."""
+        if self._monotonic() - self._confirmed_s > age_s:
+            await self.renew()
 
     async def renew(self) -> bool:
         """Wait for a renewal. Returns whether there was one."""

@@ -121,6 +121,7 @@ _READS = tuple(
         handler=handler,
         query=Read,
         answers=(Answer(200, summary, body),),
+        stale_ok=handler is not get_workers,  # which names jobs
     )
     for noun, summary, handler, body in (
         ("workers", "All worker processes that agents report", get_workers, views.WorkerList),

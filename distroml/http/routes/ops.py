@@ -106,6 +106,7 @@ ROUTES = (
         answers=(Answer(200, "Metrics", content_type="text/plain"),),
         gated=False,
         probe=True,
+        stale_ok=True,
     ),
     Route(
         method="GET",

@@ -70,10 +70,10 @@ async def sign_out(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def _caller(call: Call) -> Caller:
-    """The caller of a public route."""
+    """The caller of a public route, by the tokens and sessions last known."""
     try:
         return await call.services.authenticator.authenticate(
-            call.request, network_of(call.address)
+            call.request, network_of(call.address), max_age_s=math.inf
         )
     except Unauthorized:
         return NOBODY
@@ -101,6 +101,7 @@ ROUTES = (
         tag="accounts",
         access=Access.AUTHENTICATED,
         handler=whoami,
+        stale_ok=True,
         query=Read,
         answers=(Answer(200, "The caller", CallerView),),
     ),

@@ -52,6 +52,7 @@ ROUTES = (
         tag="cluster",
         access=Access.READ,
         handler=get_cluster,
+        stale_ok=True,
         query=Read,
         answers=_ANSWERS,
     ),

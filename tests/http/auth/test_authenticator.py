@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from distroml import tokens
 from distroml.accounts import ANYBODY, Caller
 from distroml.commands.accounts import InstallAdminToken, RecordTokenUse, RevokeToken
+from distroml.consensus.state import decode_state, encode_state
 from distroml.errors import TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth import attempts, lease
 from distroml.http.auth.authenticator import USE_RESOLUTION_S, Authenticator
@@ -25,9 +27,11 @@ class Clocked(Authenticator):
         super().__init__(node, clock=lambda: self.now, monotonic=lambda: self.now)
         node.replica.listen(self.applied)
 
-    async def ask(self, token: str, address: str = "10.0.0.7", stale_ok: bool = False) -> Caller:
+    async def ask(
+        self, token: str, address: str = "10.0.0.7", max_age_s: float = lease.LEASE_S
+    ) -> Caller:
         request = make_mocked_request("GET", "/", headers=bearer(token))
-        return await self.authenticate(request, address, stale_ok=stale_ok)
+        return await self.authenticate(request, address, max_age_s=max_age_s)
 
 
 @pytest.fixture
@@ -92,15 +96,46 @@ async def test_a_node_that_is_cut_off_soon_trusts_no_token(node: MemoryNode, aut
     with pytest.raises(Unavailable, match="no leader"):
         await auth.ask(token)
     assert isinstance(await auth.ended(caller), Unavailable)
-    assert await auth.ask(token, stale_ok=True) == caller
+    assert await auth.ask(token, max_age_s=math.inf) == caller
     node.raft_view = replace(node.raft_view, leader="a")
     assert await auth.ask(token) == caller
+
+
+async def test_longer_reads_do_not_depend_on_a_recent_request(
+    node: MemoryNode, auth: Clocked
+) -> None:
+    token = found(node)
+    await auth.keep_lease()
+    assert node.barriers == 0
+    auth.stale_reads_s = 3600
+    await auth.keep_lease()
+    node.raft_view = replace(node.raft_view, leader=None)
+    auth.now += 3600
+    ended = asyncio.create_task(auth.ended(await auth.ask(token, max_age_s=3600)))
+    await auth.keep_lease()
+    assert not (await asyncio.wait([ended], timeout=0.01))[0]
+    auth.now += 1
+    with pytest.raises(Unavailable, match="no leader"):
+        await auth.ask(token, max_age_s=3600)
+    assert isinstance(await asyncio.wait_for(ended, WAIT_S), Unavailable)
+
+
+async def test_the_name_of_the_cookie_outlasts_the_first_token(
+    node: MemoryNode, auth: Clocked, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distroml.consensus.handlers.accounts.MAX_ENDED_TOKENS", 1)
+    token, name = found(node), auth.cookie
+    for _ in range(4):
+        node.apply(RevokeToken(token_id=id_of(token), force=True))
+        token = make_token(node, {"*": "admin"})
+    node.replica.state = decode_state(encode_state(node.state()))
+    assert auth.cookie == name
 
 
 async def test_a_node_that_replays_its_log_trusts_no_token(node: MemoryNode, auth: Clocked) -> None:
     node.knows_all = False
     with pytest.raises(Unavailable, match="just started"):
-        await auth.ask(found(node), stale_ok=True)
+        await auth.ask(found(node), max_age_s=math.inf)
 
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
