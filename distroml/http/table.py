@@ -152,7 +152,7 @@ class Route(Struct, frozen=True, kw_only=True):
     stale_ok: bool = False
     """Needed during an outage: goes by the tokens last known, however long the node is cut off."""
     rate_limited: bool = True
-    """False where a refusal would pass for a death: probes, and what external workers live by."""
+    """False where a refusal would pass for a death: probes and heartbeats."""
     head: bool = True
     """A GET also answers HEAD."""
 

@@ -115,3 +115,16 @@ async def test_no_caller_gets_all_streams() -> None:
             for headers in (greedy, greedy, greedy, other)
         ]
     assert statuses == [200, 200, 429, 200]
+
+
+async def test_external_workers_are_limited_except_for_heartbeats() -> None:
+    node = MemoryNode(HttpSettings(token_rate_per_s=ONE_REQUEST))
+    headers, group = headers_of(node, Role.SUBMIT), "/api/worker-groups/g"
+    worker = {"rank": 0, "session": "0a"}
+    joining = worker | {"worker_id": "w", "world_size": 1}
+    async with served(node) as api:
+        statuses = [
+            (await api.call("POST", f"{group}/{verb}", json=body, headers=headers)).status
+            for verb, body in (("register", joining), ("register", joining), ("heartbeat", worker))
+        ]
+    assert statuses == [200, 429, 200]

@@ -1,7 +1,7 @@
 """What a worker that others have started asks for. Every request may be repeated, at any node.
 
-None counts against ``requests_max`` or a rate limit: waiting workers must not keep other clients out, and a refused
-heartbeat would kill a living worker.
+None counts against ``requests_max``: waiting workers must not keep other clients out. Heartbeats have no rate limit
+either, since a refused one would kill a living worker.
 """
 
 from __future__ import annotations
@@ -209,7 +209,7 @@ def _route(
         errors=(WorkerFenced, WorkerLost, QuotaExceeded, TooManyRequests),
         proposes=True,
         gated=False,
-        rate_limited=False,
+        rate_limited=serve is not heartbeat,
     )
 
 
