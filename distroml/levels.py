@@ -54,6 +54,7 @@ COMMANDS: Final[dict[str, int]] = {
     "RecordTokenUse": 5,
     "OpenSession": 5,
     "CloseSession": 5,
+    "TransferLeadership": 5,
     "CreateProject": 5,
     "ChangeProject": 5,
     "RemoveProject": 5,

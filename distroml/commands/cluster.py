@@ -41,4 +41,10 @@ class RaiseLevel(Requested, frozen=True, gc=False, kw_only=True):
     level: int
 
 
-ClusterCommand = RegisterNode | SetNodeStatus | RaiseLevel
+class TransferLeadership(Requested, frozen=True, gc=False, kw_only=True):
+    """Leadership was handed to a node. Raft does that outside the log; this is only for the audit trail."""
+
+    name: str
+
+
+ClusterCommand = RegisterNode | SetNodeStatus | RaiseLevel | TransferLeadership

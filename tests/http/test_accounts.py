@@ -207,3 +207,13 @@ class TestAudit:
         lead = bearer(make_token(api.node, {"vision": "admin", "*": "read"}))
         (row,) = (await api.get("/api/audit", headers=lead)).json["records"]
         assert (row["who"], row["address"], row["project"]) == ("admin", "127.0.0.1", "vision")
+
+    async def test_a_transfer_of_leadership_is_recorded_but_does_not_depend_on_that(
+        self, api: Api, admin: dict[str, str], caplog: pytest.LogCaptureFixture
+    ) -> None:
+        for fault in (None, OutcomeUnknown("the leader died")):
+            api.node.fault = fault
+            assert (await api.call("POST", "/api/cluster/leader", headers=admin)).status == 200
+        (row,) = (await api.get("/api/audit", headers=admin)).json["records"]
+        assert (row["who"], row["action"], row["target"]) == ("admin", "transfer-leadership", "b")
+        assert "admin handed leadership to b" in caplog.text

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.commands.cluster import TransferLeadership
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
 
@@ -17,4 +18,8 @@ def _raise_level(state: ClusterState, context: Context, command: c.RaiseLevel) -
     return Change(replace(state, level=command.level))
 
 
-HANDLERS: Final[Handlers] = {c.RaiseLevel: _raise_level}
+def _only_audited(state: ClusterState, context: Context, command: TransferLeadership) -> Change:
+    return Change(state)
+
+
+HANDLERS: Final[Handlers] = {c.RaiseLevel: _raise_level, TransferLeadership: _only_audited}

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from typing import TypeVar
 
 import msgspec
 from aiohttp import web
 from msgspec import Struct
 
-from distroml.commands import SetNodeStatus
+from distroml import levels
+from distroml.commands.cluster import SetNodeStatus, TransferLeadership
 from distroml.errors import (
     UNDECODABLE,
     Conflict,
+    DistroMLError,
     InvalidRequest,
     NotFound,
 )
@@ -23,6 +27,9 @@ from distroml.model import GONE, NodeStatus
 
 TRANSFER_TIMEOUT_S = 5.0
 """Time within which another leader must be seen; shorter than clients wait for an answer."""
+RECORD_GRACE_S = 0.5
+"""How much longer than that its audit record may take."""
+_log = logging.getLogger(__name__)
 _Wish = TypeVar("_Wish", bound=Struct)
 
 
@@ -75,8 +82,25 @@ class LeaderRequest(Struct, frozen=True, forbid_unknown_fields=True):
 async def post_leader(call: Call, query: Query) -> web.StreamResponse:
     """Hand leadership over; asking for the node that leads already changes nothing."""
     wish = await _wish(call, LeaderRequest, shape='{"node": "name"}', field="node")
-    await call.services.transfer_leadership(wish.node, TRANSFER_TIMEOUT_S)
+    deadline_s = time.monotonic() + TRANSFER_TIMEOUT_S
+    leader = await call.services.transfer_leadership(wish.node, TRANSFER_TIMEOUT_S)
+    await _record_transfer(call, leader, max(0, deadline_s - time.monotonic()) + RECORD_GRACE_S)
     return await get_leader(call, Read())
+
+
+async def _record_transfer(call: Call, leader: str, timeout_s: float) -> None:
+    """Afterwards, since a leader that cannot write is a reason to hand over."""
+    if not levels.knows(call.services.state().level, TransferLeadership):
+        return
+    try:
+        await call.services.propose(TransferLeadership(name=leader), timeout_s)
+    except DistroMLError as error:
+        _log.warning(
+            "the audit trail may lack that %s handed leadership to %s: %s",
+            call.caller.name,
+            leader,
+            error.detail,
+        )
 
 
 class DrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
