@@ -1,4 +1,4 @@
-"""A running cluster is upgraded node by node from the first version that promised it, and back until that is declared done."""
+"""A running cluster is upgraded node by node from an earlier version, and back until that is declared done."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distroml.errors import Conflict
 from distroml.local_cluster import LocalCluster
 from tests.compat.rolling import PATIENCE_S, in_use, replace, same_state
 from tests.compat.store import SNAPSHOT_ENTRIES
-from tests.compat.versions import FIRST, need_package
+from tests.compat.versions import AT_LEVEL_4, FIRST, need_package
 from tests.integration.jobs import until_checkpoint
 from tests.soak.play import Bits, outcome
 
@@ -38,23 +38,25 @@ JOB: dict[str, Any] = {  # it needs two of three nodes
 
 
 class Stage(Struct, frozen=True):
-    """A cluster, the environments of nodes of the first version and of today's, the file that slows training, and what the
+    """A cluster, the environments of nodes of an earlier version and of today's, the file that slows training, and what the
     job comes to where nothing disturbs it."""
 
     cluster: LocalCluster
-    first: Mapping[str, str]
+    earlier: Mapping[str, str]
     today: Mapping[str, str]
     slow: Path
     undisturbed: Bits
+    workers_differ: bool
+    """Workers of the two versions cannot train together, so the state goes through a checkpoint."""
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def stage() -> AsyncIterator[Stage]:
-    """All nodes are of the first version."""
-    package = need_package(FIRST)
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[FIRST, AT_LEVEL_4])
+async def stage(request: pytest.FixtureRequest) -> AsyncIterator[Stage]:
+    """All nodes are of the earlier version."""
+    package = need_package(request.param)
     with tempfile.TemporaryDirectory(prefix="dml-") as place:
         slow = Path(place) / "slow"
-        first, today = (
+        earlier, today = (
             {
                 **environ,
                 "OMP_NUM_THREADS": "1",
@@ -67,13 +69,15 @@ async def stage() -> AsyncIterator[Stage]:
             Path(place),
             slots=1,
             arguments=["--snapshot-entries", str(SNAPSHOT_ENTRIES)],
-            environ=first,
+            environ=earlier,
         )
         async with cluster:
             async with cluster.client(timeout_s=PATIENCE_S) as client:
                 job_id = (await client.submit(JOB))["job_id"]
                 played = await outcome(client, await client.wait(job_id, PATIENCE_S))
-            yield Stage(cluster, first, today, slow, played.bits)
+            yield Stage(
+                cluster, earlier, today, slow, played.bits, workers_differ=request.param == FIRST
+            )
 
 
 @asynccontextmanager
@@ -87,7 +91,8 @@ async def in_training(stage: Stage, client: AsyncClient) -> AsyncIterator[None]:
     stage.slow.unlink()
     played = await outcome(client, await client.wait(job_id, PATIENCE_S))
     assert stage.undisturbed.differences(played.bits) == []
-    assert any(re.search(r"step \d+ is saved", one["reason"]) for one in played.incidents)
+    if stage.workers_differ:
+        assert any(re.search(r"step \d+ is saved", one["reason"]) for one in played.incidents)
 
 
 async def test_an_upgrade_that_is_not_declared_done_is_taken_back(stage: Stage) -> None:
@@ -98,7 +103,7 @@ async def test_an_upgrade_that_is_not_declared_done_is_taken_back(stage: Stage) 
             await client.transfer_leadership(name)
         async with in_training(stage, client):
             for name in ("b", "c"):
-                await replace(cluster, name, stage.first)
+                await replace(cluster, name, stage.earlier)
                 await client.transfer_leadership(name)
     await same_state(cluster)
 
