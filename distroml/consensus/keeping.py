@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from distroml.consensus.state import ClusterState
-from distroml.model import Checkpoint, Job
+from distroml.model import ADMITTED, Checkpoint, Job
 
 
 def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
@@ -28,7 +28,8 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
                 found[step] = f"job '{other.job_id}' begins with it"
     if job.terminal:
         return found
-    for generation in (job.generation, job.outgoing):
+    readers = (job.generation, job.outgoing) if job.status in ADMITTED else ()
+    for generation in readers:
         if generation is not None and generation.checkpoint_step is not None:
             source = job.source_of(generation)
             if source is not None and source.directory in directories:

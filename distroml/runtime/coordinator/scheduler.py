@@ -85,7 +85,12 @@ def schedule(
     the line. ``unfit`` gives the reason for each node that offers none.
     """
     lines: defaultdict[str, deque[Request]] = defaultdict(deque)
-    for request in sorted(requests, key=_line_order):
+    queue = sorted(requests, key=_line_order)
+    if len(tenants or ()) > 1:
+        # A run that recovers counts against its project's share. Behind a higher job it would lose its slots to other
+        # projects and still count, so that neither of the two might ever start.
+        queue.sort(key=lambda request: not request.recovering)
+    for request in queue:
         lines[request.project].append(request)
     known = {name: Tenant(project=Project(name=name)) for name in lines} | dict(tenants or {})
     serving = _Pass(hosts, known, lines, returning_slots, unfit)

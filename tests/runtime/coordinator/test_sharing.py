@@ -141,6 +141,18 @@ class TestQuotas:
             )
         assert scene.victims() == []
 
+    def test_a_job_in_the_queue_lets_go_of_the_checkpoint_that_it_had_resumed_from(self) -> None:
+        scene = Shared(8, vision={"quota": {"stored_bytes": 150}})
+        scene.queue("vision-1").settle()
+        scene.log.ok(c.CommitCheckpoint(job_id="vision-1", generation=1, checkpoint=checkpoint(1)))
+        scene.log.ok(fail("vision-1", 1, backoff_s=0.0))
+        scene.settle()
+        scene.log.ok(c.CommitCheckpoint(job_id="vision-1", generation=2, checkpoint=checkpoint(2)))
+        assert scene.settle() == {}
+        assert scene.log(c.RemoveCheckpoint(job_id="vision-1", step=2)).outcome.error == "conflict"
+        scene.log.ok(c.RemoveCheckpoint(job_id="vision-1", step=1))
+        assert scene.settle() == {"vision-1": 1}
+
     def test_storage_is_measured_again_after_a_while_or_for_a_new_quota(self) -> None:
         scene, meter = Shared(8, vision={"quota": {"stored_bytes": 50}}), StorageMeter()
 
@@ -200,6 +212,13 @@ class TestFairShares:
         scene.queue("vision-1", 2).settle()
         scene.queue("default-1").log.ok(fail("vision-1", 1, backoff_s=0.0))
         assert scene.settle() == {"vision-1": 2}
+
+    def test_nor_does_it_when_a_higher_job_of_its_own_project_waits(self) -> None:
+        scene = Shared(4, vision={})
+        scene.queue("vision-1", 2).queue("default-1", 2).settle()
+        scene.queue("vision-2", 3, priority=1).queue("default-2", 2)
+        scene.log.ok(fail("vision-1", 1, backoff_s=0.0))
+        assert scene.settle() == {"vision-1": 2, "default-1": 2}
 
 
 class TestPreemption:
