@@ -16,6 +16,7 @@ from distroml.model import ADMITTED, Job
 from distroml.projects import Quota
 from distroml.spec import JobSpec
 
+VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 _NOUNS: Final = {"slots": "slot", "gpus": "GPU", "running_jobs": "running job"}
 
 
@@ -39,10 +40,10 @@ _NOTHING: Final = Usage()
 
 
 def takes_gpus(spec: JobSpec) -> bool:
-    """Whether each of its workers counts as a GPU. A script may take one unasked, unless it hides them."""
+    """Whether each of its workers counts as a GPU. Those of a script do if it names GPUs."""
     if spec.script is None:
         return spec.distributed.backend == "nccl"
-    return str(spec.env.get("CUDA_VISIBLE_DEVICES")) not in ("", "-1")
+    return VISIBLE_GPUS in spec.secrets or str(spec.env.get(VISIBLE_GPUS, "")) not in ("", "-1")
 
 
 def of_workers(count: int, *, gpus: bool, jobs: int = 0) -> Usage:

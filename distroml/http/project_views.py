@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from distroml.consensus.usage import Usage, spares_of, stored_bytes, usage_of
 from distroml.model import ADMITTED, Job, JobStatus
@@ -40,7 +40,7 @@ class ProjectList(Struct, frozen=True):
 
 def project_view(project: Project, jobs: Sequence[Job]) -> ProjectView:
     """The document of a project that has these jobs."""
-    admitted = (_used(project, job) for job in jobs if job.status in ADMITTED)
+    admitted = (usage_of(job) + spares_of(job) for job in jobs if job.status in ADMITTED)
     counts = Counter(job.status for job in jobs)
     usage = UsageView(
         **asdict(sum(admitted, Usage())),
@@ -50,9 +50,3 @@ def project_view(project: Project, jobs: Sequence[Job]) -> ProjectView:
         jobs=len(jobs),
     )
     return ProjectView(**asdict(project), usage=usage)
-
-
-def _used(project: Project, job: Job) -> Usage:
-    """A script is presumed to take GPUs only where a quota makes that matter."""
-    used = usage_of(job) + spares_of(job)
-    return replace(used, gpus=0) if job.spec.script and project.quota.gpus is None else used

@@ -19,10 +19,10 @@ from distroml.http import views
 from distroml.http.request_counts import RequestCounts
 from distroml.http.services import Services
 from distroml.http.throttling import Gate, RateLimit
-from distroml.model import NodeStatus
+from distroml.model import WITHOUT_SLOTS, NodeStatus
 
 MAX_JOBS = 256
-"""Active jobs with series of their own; the oldest are shown."""
+"""Active jobs with series of their own: those that have left the queue, then the oldest."""
 _JOB_METRICS = ("loss", "throughput", "accuracy")
 MAX_RANKS = 1024
 """Ranks with series of their own, of all active jobs together."""
@@ -160,7 +160,8 @@ def _active_jobs(services: Services) -> Iterator[Metric]:
     )
     ranks_left = MAX_RANKS
     facts = views.facts_of(services.observed())
-    for job in services.state().active_jobs()[:MAX_JOBS]:
+    jobs = sorted(services.state().active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS)
+    for job in jobs[:MAX_JOBS]:
         key = (job.job_id, job.name)
         newest = services.history.newest_known(job.job_id)
         view = views.job_view(job, facts, newest, 0.0)

@@ -13,10 +13,11 @@ from distroml import commands as c
 from distroml.accounts import ANYBODY, Actor
 from distroml.commands.pausing import PauseJob, PreemptRun, ReleaseSlots, ResumeJob
 from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
-from distroml.consensus.usage import stored_bytes
+from distroml.consensus.state import decode_state, encode_state
+from distroml.consensus.usage import VISIBLE_GPUS, stored_bytes
 from distroml.model import Preemption
 from distroml.projects import MAX_PROJECTS, Project, ProjectPatch, Quota
-from distroml.spec import Distributed, InitFrom, JobSpec, Resources
+from distroml.spec import MAX_VARIABLES, Distributed, InitFrom, JobSpec, Resources
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 
 
@@ -96,7 +97,9 @@ def test_the_number_of_projects_is_bounded() -> None:
         ({"running_jobs": 0}, {}, "a quota of 0 running jobs"),
         ({"gpus": 0}, {}, ""),
         ({"gpus": 1}, {"distributed": Distributed(backend="nccl")}, "a quota of 1 GPU"),
-        ({"gpus": 1}, {"script": "python a.py"}, "CUDA_VISIBLE_DEVICES"),
+        ({"gpus": 0}, {"script": "python a.py"}, ""),
+        ({"gpus": 1}, {"script": "python a.py", "env": {"CUDA_VISIBLE_DEVICES": 0}}, "1 GPU"),
+        ({"gpus": 1}, {"script": "python a.py", "secrets": ("CUDA_VISIBLE_DEVICES",)}, "1 GPU"),
         ({"gpus": 0}, {"script": "python a.py", "env": {"CUDA_VISIBLE_DEVICES": ""}}, ""),
     ],
 )
@@ -106,6 +109,28 @@ def test_what_can_never_fit_is_refused(
     outcome = with_vision(quota=quota)(submit(project="vision", **fields)).outcome
     assert outcome.error == ("quota-exceeded" if said else "")
     assert said in outcome.detail
+
+
+@pytest.mark.parametrize(
+    ("limit", "named", "seen"), [(None, None, None), (4, None, ""), (4, "1", "1")]
+)
+def test_under_a_quota_of_gpus_a_script_sees_only_those_that_it_names(
+    limit: int | None, named: str | None, seen: str | None
+) -> None:
+    log = with_vision(quota={"gpus": limit})
+    log.ok(
+        submit(project="vision", script="python a.py", env={VISIBLE_GPUS: named} if named else {})
+    )
+    assert log.job().spec.env.get(VISIBLE_GPUS) == seen
+    assert ("no GPU" in log.job().reason) == (seen == "")
+
+
+def test_hiding_gpus_makes_no_specification_that_a_snapshot_cannot_hold() -> None:
+    log = with_vision(quota={"gpus": 1})
+    for count, error in ((MAX_VARIABLES, "invalid-spec"), (MAX_VARIABLES - 1, "")):
+        env = {f"V{number}": "" for number in range(count)}
+        assert log(submit(project="vision", script="python a.py", env=env)).outcome.error == error
+    assert decode_state(encode_state(log.state)) == log.state
 
 
 def test_two_starts_that_each_fit_do_not_exceed_the_quota_but_a_recovery_may() -> None:

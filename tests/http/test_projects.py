@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from distroml.accounts import Role
+from distroml.http.telemetry import MAX_JOBS
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode
 
@@ -46,8 +47,19 @@ async def test_a_job_beyond_the_quota_is_forbidden(api: Api) -> None:
     assert "a quota of 1 slot" in reply.json["detail"]
 
 
-async def test_a_script_counts_as_gpus_only_under_such_a_quota(api: Api, node: MemoryNode) -> None:
+async def test_a_script_counts_as_gpus_only_if_it_names_some(api: Api, node: MemoryNode) -> None:
     node.run(node.submit("job-1", script="python train.py"))
-    for limit, used in ((8, 2), (None, 0)):
+    node.run(node.submit("job-2", script="python train.py", env={"CUDA_VISIBLE_DEVICES": "0,1"}))
+    for limit in (8, None):
         reply = await api.call("PATCH", "/api/projects/default", json={"quota": {"gpus": limit}})
-        assert reply.json["usage"]["gpus"] == used
+        assert reply.json["usage"]["gpus"] == 2
+
+
+async def test_a_long_line_hides_no_running_job_from_the_metrics(
+    api: Api, node: MemoryNode
+) -> None:
+    add_project(node, "vision")
+    for number in range(MAX_JOBS):
+        node.submit(f"job-{number}")
+    node.run(node.submit("job-late", project="vision"))
+    assert b"job-late" in (await api.get("/metrics")).body

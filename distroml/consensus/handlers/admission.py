@@ -9,7 +9,7 @@ from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, Job, JobStatus
 from distroml.projects import Project, Quota
-from distroml.spec import JobSpec
+from distroml.spec import MAX_VARIABLES, JobSpec
 
 _RAISE = "ask an administrator to raise the quota"
 
@@ -44,18 +44,29 @@ def check_submission(state: ClusterState, spec: JobSpec, code_bytes: int) -> Non
 
 
 def _advice(quota: Quota, spec: JobSpec) -> str:
-    if spec.script and not usage.exceeded(replace(quota, gpus=None), usage.least_of(spec)):
-        return f'Each worker of a script counts as a GPU; set env.CUDA_VISIBLE_DEVICES to "" if it needs none, or {_RAISE}'
     if usage.exceeded(quota, usage.of_workers(1, gpus=usage.takes_gpus(spec), jobs=1)):
         return f"Use another project, or {_RAISE}"
     return f"It needs {spec.resources.fewest}; lower resources.workers or resources.min_workers, or {_RAISE}"
 
 
 def _has_code(state: ClusterState, spec: JobSpec) -> bool:
-    specs = (
-        job.spec for job in reversed(state.jobs.values())
-    )  # a sweep's last job is near the end
+    # A sweep's last job is near the end.
+    specs = (job.spec for job in reversed(state.jobs.values()))
     return any(one.code == spec.code and one.project == spec.project for one in specs)
+
+
+def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
+    """Under a quota of GPUs a new script that names none sees none: it would use them without being counted."""
+    spec, name = job.spec, usage.VISIBLE_GPUS
+    has_quota = find_project(state, job.project).quota.gpus is not None
+    if not has_quota or spec.script is None or name in spec.env or name in spec.secrets:
+        return job
+    if len(spec.env) >= MAX_VARIABLES:
+        raise Refused(
+            "invalid-spec", f"env: a quota of GPUs needs room for {name}; leave out one variable."
+        )
+    reason = f"{job.reason}; it will see no GPU, since its project has a quota of them and env.{name} names none"
+    return replace(job, spec=replace(spec, env=spec.env | {name: ""}), reason=reason)
 
 
 def check_storage(state: ClusterState, project: Project, more_bytes: int, what: str) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.accounts import ANYBODY, Actor
-from distroml.consensus.handlers.admission import check_submission
+from distroml.consensus.handlers.admission import check_submission, without_unnamed_gpus
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -47,7 +47,7 @@ def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> 
     )
     if state.level >= 5:
         job = replace(job, submitted_by=_name_of(command.by), code_bytes=command.code_bytes)
-    return with_new_job(state, context, job)
+    return with_new_job(state, context, without_unnamed_gpus(state, job))
 
 
 def _name_of(actor: Actor | None) -> str:
