@@ -6,6 +6,7 @@ It is filtered as it is read: finding one job costs the same however many there 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, ValuesView
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -38,7 +39,10 @@ class ScopedServices:
         self._absent_job = absent_job
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._node, name)
+        found = getattr(self._node, name)
+        # Getting here takes an exception, so each member does it only once.
+        setattr(ScopedServices, name, property(attrgetter(f"_node.{name}")))
+        return found
 
     def state(self) -> ClusterState:
         whole, roles = self._node.state(), self._caller.roles

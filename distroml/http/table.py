@@ -21,6 +21,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, NotFound, PermissionDenied
 from distroml.http import limits
 from distroml.http.closing import Closing, LastingRequests
+from distroml.http.connections import JsonResponse
 from distroml.http.job_bodies import JobBodies
 from distroml.http.limits import HttpSettings, Query
 from distroml.http.scope import ScopedServices
@@ -159,9 +160,7 @@ class Route(Struct, frozen=True, kw_only=True):
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:
     """A JSON response of anything msgspec encodes; NaN and infinities become null."""
-    response = web.Response(
-        status=status, body=msgspec.json.encode(body), content_type=limits.JSON_TYPE
-    )
+    response = JsonResponse(msgspec.json.encode(body), status)
     for name, value in headers.items():
         response.headers[name.replace("_", "-")] = value
     return response

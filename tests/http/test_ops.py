@@ -266,3 +266,14 @@ async def test_openapi_references_resolve(api: Api) -> None:
     limit = next(one for one in parameters if one["name"] == "limit")
     assert limit["schema"]["maximum"] == 10_000
     assert limit["schema"]["default"] == 100
+
+
+async def test_the_short_way_of_an_answer_gives_the_same_headers(api: Api) -> None:
+    short, usual = await api.get("/health"), await api.call("HEAD", "/health")
+    assert sorted(short.headers) == sorted(usual.headers)
+    differing = {
+        name.lower() for name in usual.headers if short.headers[name] != usual.headers[name]
+    }
+    assert differing - {"date"} == {"x-request-id"}
+    last = await api.get("/health", headers={"Connection": "close"})
+    assert (last.headers["Connection"], last.body) == ("close", short.body)

@@ -31,6 +31,7 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http import limits, views
+from distroml.http.connections import JsonResponse
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
 from distroml.http.references import check_store, sender_of, with_origin
@@ -196,10 +197,10 @@ async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
     """A job as it stands, also as the answer to a write."""
-    body = call.shared.job_bodies.of(job, await newest_of(call, job))
-    return web.Response(
-        status=status, body=body, content_type=limits.JSON_TYPE, headers=replayed(outcome)
-    )
+    response = JsonResponse(call.shared.job_bodies.of(job, await newest_of(call, job)), status)
+    if outcome is not None:
+        response.headers.update(replayed(outcome))
+    return response
 
 
 def bytes_of(spec: JobSpec) -> bytes:
