@@ -16,6 +16,9 @@ async def _health(request: web.Request) -> web.Response:
 
 async def _serve() -> tuple[int, int]:
     """Returns the process id and the port."""
+    # Until it has freed a larger block, glibc maps new pages for each of asyncio's reads. A node is past that once it
+    # has started, and this server must not look slower for being small.
+    bytearray(4 * 1024 * 1024)
     app = web.Application()
     app.router.add_get("/health", _health)
     runner = web.AppRunner(app, access_log=None)

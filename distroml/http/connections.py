@@ -20,9 +20,6 @@ from distroml.http import limits, problems
 from distroml.http.crowd import refusal
 from distroml.http.services import Services
 
-READ_BYTES = 64 * 1024
-"""asyncio allocates this much for each read. Its own 256 KiB are so large that malloc may ask the kernel each time."""
-
 _USUAL = ("GET", HttpVersion11, 200)
 _log = logging.getLogger(__name__)
 
@@ -130,8 +127,6 @@ class _Protocol(RequestHandler):
         """Begin to serve it, unless there are too many."""
         most = self.services.settings.connections_max
         if self._manager is None or len(self._manager.connections) < most:
-            if hasattr(transport, "max_size"):
-                transport.max_size = READ_BYTES
             super().connection_made(transport)
             return
         self._manager = None  # nothing was begun, so there will be nothing to end
