@@ -105,6 +105,10 @@ class Blobs:
         """Keep what is here of a tree until a job names it."""
         self._roots.lease(tree, self._monotonic())
 
+    async def read_tree(self, tree: str, job: Job) -> Tree:
+        """Fetch a job's tree without its blobs; raises as ``bring``."""
+        return await self.fetcher.tree(tree, self.fetcher.search(tree, job))
+
     async def bring(self, tree: str, job: Job | None) -> Tree:
         """Fetch a job's tree with all of its blobs. What is here already is verified by whoever
         reads it.

@@ -42,7 +42,9 @@ _log = logging.getLogger(__name__)
 class TreeCopies(Protocol):
     """Moves trees and their blobs between this node and the others."""
 
-    async def bring(self, name: str, job: Job, /) -> Tree: ...
+    async def read_tree(self, name: str, job: Job, /) -> Tree: ...
+
+    async def bring(self, name: str, job: Job, /) -> object: ...
 
     async def spread(self, name: str, job: Job, /) -> object: ...
 
@@ -133,8 +135,8 @@ class FolderService:
         base: dict[str, int] = {}
         if name := commit.base if commit.since > folder.since else folder.base:
             with contextlib.suppress(DistroMLError):  # lost old files must not hold up new ones
-                base = (await self._blobs.bring(name, job)).blobs
-        own = (await self._blobs.bring(commit.part.tree, job)).blobs
+                base = (await self._blobs.read_tree(name, job)).blobs
+        own = (await self._blobs.read_tree(commit.part.tree, job)).blobs
         size_bytes = sum(own[blob] for blob in own.keys() - base.keys())
         part = replace(commit.part, size_bytes=size_bytes, base_bytes=sum(base.values()))
         return replace(commit, part=part)

@@ -77,13 +77,15 @@ class Copies:
         self.own, self._durable = own, durable
         self.cut_off = False
 
-    async def bring(self, name: str, job: Job) -> Tree:
+    async def read_tree(self, name: str, job: Job) -> Tree:
+        return self._durable.read_tree(name)
+
+    async def bring(self, name: str, job: Job) -> None:
         for blob in (name, *self._durable.read_tree(name).blobs):
             if not self._durable.has(blob):
                 raise FilesLost("no copy is left")
             if not self.own.has(blob):
                 self.own.put_file(self._durable.path(blob))
-        return self.own.read_tree(name)
 
     async def spread(self, name: str, job: Job) -> None:
         if self.cut_off:
