@@ -18,6 +18,8 @@ PERIOD_US, LEAST_QUOTA_US = 100_000, 1000
 OOM_SCORE_ADJ = 500
 LEAF = "distroml-node"
 """In version 2 a group whose children have limits can have no processes, so they move to this child."""
+MOVE_ROUNDS = 20
+"""Those that have not been moved yet may start others."""
 NEARLY_FULL = 0.95
 _CONTROLLERS = ("memory", "cpu")
 
@@ -153,8 +155,9 @@ def _enable(controller: str, own: Groups) -> None:
             errno.EPERM, f"the controller '{controller}' of {group} is not delegated to it"
         )
     (group / LEAF).mkdir(exist_ok=True)
-    for pid in _members(group):
-        attach(pid, [group / LEAF])
+    for _ in range(MOVE_ROUNDS):
+        for pid in _members(group):
+            attach(pid, [group / LEAF])
     (group / "cgroup.subtree_control").write_text(f"+{controller}")
 
 

@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import struct
 import subprocess
 import sys
 from pathlib import Path
@@ -23,6 +24,7 @@ PRIVATE_UMASK = 0o077
 CLONE_NEWNS = 0x20000
 MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_SLAVE = 2, 4, 8, 1 << 12, 1 << 14, 1 << 19
 PR_SET_DUMPABLE, PR_SET_NO_NEW_PRIVS = 4, 38
+CAPABILITY_VERSION_3, CAPABILITY_SETS_BYTES = 0x20080522, 24
 _INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
 
 
@@ -42,6 +44,8 @@ def enter(sandbox: Sandbox) -> None:
     _arrange(sandbox)
     _hide_processes()
     os.setresuid(user.uid, user.uid, user.uid)
+    # Under SECBIT_NO_SETUID_FIXUP they outlast the change of user (capabilities(7)).
+    _call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
     _call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     # Ranks share memory through /proc, which a change of user closes to them.
     _call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)

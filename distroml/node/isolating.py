@@ -46,7 +46,7 @@ def isolate(config: NodeConfig) -> Isolation:
     if problem := "it is not root" if os.geteuid() else sandboxes.problem():
         raise ConfigError(
             f"project_users: this node cannot run workers as other users: {problem}. Start it as root (in a container "
-            "with CAP_SYS_ADMIN), from a Python whose files all users may read.",
+            "with CAP_SYS_ADMIN), from a Python that all users may read, with directories that no project's user owns.",
             field="project_users",
         )
     os.umask(PRIVATE_UMASK)  # for file:// stores, which are not hidden

@@ -1,8 +1,10 @@
 """Control groups for workers: those of version 2 as recorded trees, and this machine's own where it allows that."""
 
+import errno
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -40,6 +42,21 @@ def test_in_version_2_the_node_moves_beside_its_workers(tmp_path):
     assert (top / "w-7/memory.max").read_text() == str(GIB)
     assert (top / "w-7/cpu.max").read_text() == "50000 100000"
     assert ChildGroups("w-", lay({"proc/self/cgroup": f"0::/{LEAF}"}, tmp_path)).numbers() == {7}
+
+
+def test_in_version_2_a_process_that_is_born_during_the_move_follows(tmp_path, monkeypatch):
+    top, write = lay(CONTAINER, tmp_path) / "sys/fs/cgroup", Path.write_text
+
+    def as_the_kernel(path, text):
+        if path == top / LEAF / "cgroup.procs":
+            write(top / "cgroup.procs", "2" if text == "1" else "")
+        if path.name == "cgroup.subtree_control" and (top / "cgroup.procs").read_text():
+            raise OSError(errno.EBUSY, "Device or resource busy")
+        write(path, text)
+
+    monkeypatch.setattr(Path, "write_text", as_the_kernel)
+    ChildGroups("w-", tmp_path).make(7, LIMITS)
+    assert (top / LEAF / "cgroup.procs").read_text() == "2"
 
 
 @pytest.mark.parametrize("tree", [MACHINE, NOT_DELEGATED], ids=["none", "not delegated"])

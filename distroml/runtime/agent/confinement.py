@@ -21,6 +21,8 @@ from distroml.runtime.control.messages import FromWorker, WorkerPlan
 from distroml.runtime.environments.secrets import secrets_of
 from distroml.runtime.isolation.sandboxes import Sandboxes, host_wide_name
 
+MAX_STEP = 10**12 - 1
+"""With more digits, nodes would not recognise the directory as a checkpoint's."""
 MAX_REPORTED_BYTES = 32 * 1024
 """What one message may add to the node's reports, which carry the workers of all projects."""
 
@@ -30,7 +32,7 @@ class Confinement:
 
     def __init__(self, settings: SupervisorSettings, sandboxes: Sandboxes | None) -> None:
         self._node, self._sandboxes = settings.node, sandboxes
-        groups = ChildGroups(f"{host_wide_name(settings.data_dir)}-")
+        groups = ChildGroups(f"{host_wide_name(settings.node, settings.data_dir)}-")
         self.limits = WorkerLimits(settings.node, groups)
 
     def prepare(self, plan: WorkerPlan, project: Project | None) -> WorkerPlan:
@@ -41,8 +43,8 @@ class Confinement:
             OSError: a directory cannot be made.
         """
         if self._sandboxes is not None:
-            plan = self._sandboxes.confine(plan)
             secrets_of(plan)  # the worker could not find out why one is missing
+            plan = self._sandboxes.confine(plan)
         limits = limits_of(plan.spec.resources, project)
         return replace(plan, cgroups=self.limits.make(plan.worker, limits))
 
@@ -104,4 +106,4 @@ def trespass(message: FromWorker, job_id: str, node: str) -> str:
 
 def _is_shard(shard: ShardFact) -> bool:
     named = re.fullmatch(SHARD_FILE, shard.file) and re.fullmatch("[0-9a-f]{64}", shard.sha256)
-    return bool(named) and shard.step >= 0 and shard.size_bytes > 0
+    return bool(named) and 0 <= shard.step <= MAX_STEP and shard.size_bytes > 0

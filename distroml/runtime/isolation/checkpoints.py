@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import mmap
-import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import BinaryIO
@@ -53,7 +52,9 @@ class CheckpointHandover:
 
     async def take(self, job: Job, shard: File) -> None:
         """Make a shard that a worker has written durable in the job's store."""
-        copy = partial(self._run, job, job.spec.checkpointing.store, partial(_take, job, shard))
+        copy = partial(
+            self._run, job, job.spec.checkpointing.store, partial(self._take, job, shard)
+        )
         for attempt in range(MAX_ATTEMPTS - 1):
             with contextlib.suppress(StoreError):
                 await copy()
@@ -65,6 +66,26 @@ class CheckpointHandover:
         """Put a checkpoint where the job's workers read it; they verify it."""
         async with self._giving.setdefault(job.run_id, asyncio.Lock()):  # all ranks ask at once
             await self._run(job, need.checkpoint.store, partial(_give, need))
+
+    def _take(self, job: Job, shard: File, run: UserDirectory, store: CheckpointStore) -> None:
+        _prune(job, run)
+        if exists(store, shard.path):  # from an earlier try; the commit compares its header
+            return
+        size_bytes = shard.size_bytes or 0
+        with run.open(f"{STORE}/{shard.path}") as file:
+            if isinstance(store, StagingStore):
+                with store.stage(shard.path, size_bytes) as staged:
+                    for number, chunk in enumerate(_exactly(file, size_bytes)):
+                        staged.write(number * READ_BYTES, chunk)
+                    staged.sync()
+                    staged.publish()
+                return
+            # Not the user's file itself: if that were cut while it is mapped, SIGBUS would end the node.
+            with self._sandboxes.scratch_file() as copy:
+                copy.writelines(_exactly(file, size_bytes))
+                copy.flush()
+                mapped = mmap.mmap(copy.fileno(), 0, access=mmap.ACCESS_READ)
+                store.put_if_absent(shard.path, [memoryview(mapped)])
 
     async def _run(
         self, job: Job, store: str, work: Callable[[UserDirectory, CheckpointStore], None]
@@ -80,27 +101,6 @@ class CheckpointHandover:
             raise StoreError(
                 f"A checkpoint cannot be copied between the job's directory and its store: {error}."
             ) from error
-
-
-def _take(job: Job, shard: File, run: UserDirectory, store: CheckpointStore) -> None:
-    _prune(job, run)
-    if exists(store, shard.path):  # from an earlier try; the commit compares its header
-        return
-    size_bytes = shard.size_bytes or 0
-    with run.open(f"{STORE}/{shard.path}") as file:
-        if isinstance(store, StagingStore):
-            with store.stage(shard.path, size_bytes) as staged:
-                for number, chunk in enumerate(_exactly(file, size_bytes)):
-                    staged.write(number * READ_BYTES, chunk)
-                staged.sync()
-                staged.publish()
-            return
-        # Not the user's file itself: if that were cut while it is mapped, SIGBUS would end the node.
-        with tempfile.TemporaryFile() as copy:
-            copy.writelines(_exactly(file, size_bytes))
-            copy.flush()
-            mapped = mmap.mmap(copy.fileno(), 0, access=mmap.ACCESS_READ)
-            store.put_if_absent(shard.path, [memoryview(mapped)])
 
 
 def _exactly(file: BinaryIO, size_bytes: int) -> Iterator[bytes]:

@@ -21,7 +21,9 @@ import secrets
 import site
 import stat
 import sys
+import tempfile
 from pathlib import Path
+from typing import IO
 
 from msgspec.structs import replace
 
@@ -40,9 +42,10 @@ STORE, BLOBS = "store", "blobs"
 _PRIVATE, _READABLE, _STICKY = 0o700, 0o755, 0o1777
 
 
-def host_wide_name(data_dir: Path) -> str:
-    """Tells the nodes of one host apart; the same after each restart."""
-    return f"distroml-{hashlib.sha256(os.fsencode(data_dir)).hexdigest()[:16]}"
+def host_wide_name(node: str, data_dir: Path) -> str:
+    """Tells the nodes of one host apart, also in containers with equal paths; the same after each restart."""
+    digest = hashlib.sha256(os.fsencode(f"{node}:{data_dir}")).hexdigest()
+    return f"distroml-{digest[:16]}"
 
 
 class Sandboxes:
@@ -53,7 +56,7 @@ class Sandboxes:
     ) -> None:
         self.settings, self._node = settings, node
         self._data, self._store = data_dir, store_dir
-        self._memory = Path("/dev/shm", host_wide_name(data_dir))
+        self._memory = Path("/dev/shm", host_wide_name(node, data_dir))
         self.control_path = self._memory / "control" / "agent.sock"
         """Alone in its directory, so that workers see the socket of the next agent too."""
 
@@ -75,6 +78,11 @@ class Sandboxes:
 
     def problem(self) -> str:
         """Why workers could not run in a sandbox here; empty if they can."""
+        projects = {user.uid: project for project, user in self.settings.users.items()}
+        # ``python -m`` imports from the current directory too.
+        for path in _with_parents(self._data, self._store, Path.cwd(), *_python_directories()):
+            if path.exists() and (project := projects.get(path.stat().st_uid)):
+                return f"{path} belongs to the user of project '{project}', whose jobs could become root through it"
         user = next(iter(self.settings.users.values()))
         trial = Sandbox(user=user, home="/", hidden=self._hidden(), shown=_python_directories())
         return problem_with(trial, self.settings.passed_on(os.environ))
@@ -98,6 +106,7 @@ class Sandboxes:
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
             # The run had another user before. It goes on as on a new node, and this is swept away.
+            self.clear(plan.run_id)
             run.rename(run.with_name(f"{run.name}.{secrets.token_hex(4)}"))
         for directory in (run, home):
             directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
@@ -122,12 +131,16 @@ class Sandboxes:
             ),
         )
 
+    def scratch_file(self) -> IO[bytes]:
+        """A file without a name that only root can change. The host's /tmp may be too small for a shard."""
+        return tempfile.TemporaryFile(dir=self._data)
+
     def plan_path(self, worker: int) -> Path:
         """Where a plan waits for its worker: for root only, and on no disk."""
         return self._memory / "plans" / str(worker)
 
     def clear(self, run_id: str) -> None:
-        """Remove the temporary files of a run that has ended."""
+        """Remove the temporary files of a run that has no workers here."""
         for directory in self._temporary(run_id):
             remove_tree(directory)
 
@@ -153,6 +166,12 @@ def _make_log(path: Path, user: User) -> None:
     path.touch()
     os.chown(path, -1, user.gid)
     path.chmod(0o660)
+
+
+def _with_parents(*paths: str | Path) -> list[Path]:
+    """Both as they are written and where their links lead."""
+    both = (one for path in map(Path, paths) for one in (path, path.resolve()))
+    return sorted({part for one in both for part in (one, *one.parents)})
 
 
 def _python_directories() -> tuple[str, ...]:

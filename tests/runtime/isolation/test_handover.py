@@ -33,6 +33,9 @@ LOG = running(Log())
 JOB = LOG.job()
 NAME = "ab" * 32
 SHARD = File(f"{checkpoint(3).directory}/worker_0.safetensors", NAME, 5)
+SHARD_FACT = ShardFact(
+    step=1, cursor=None, rank=0, file="worker_0.safetensors", size_bytes=1, sha256=NAME
+)
 PART = FolderPart(node="a", node_rank=0, sequence=1, tree=NAME)
 COMMIT = CommitFolder(job_id=JOB.job_id, generation=1, since=1, base="", node_count=1, part=PART)
 
@@ -75,6 +78,7 @@ async def test_a_shard_is_taken_whole_and_older_copies_go(
     sandboxes, run_dir, tmp_path, monkeypatch, stages
 ):
     monkeypatch.setattr(checkpoints, "MAX_ATTEMPTS", 1)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "absent"))  # /tmp is often small
     store, own = FileStore(tmp_path / "store"), FileStore(run_dir / "store")
     plain = SimpleNamespace(size=store.size, put_if_absent=store.put_if_absent)
     handover = CheckpointHandover(sandboxes, Stores(store if stages else plain))
@@ -105,15 +109,14 @@ async def test_a_checkpoint_of_another_job_is_not_given(sandboxes, tmp_path):
         KeepFolder(commit=replace(COMMIT, job_id="other")),
         KeepFolder(commit=replace(COMMIT, part=replace(PART, node="b"))),
         KeepFolder(commit=replace(COMMIT, base="../key")),
-        ShardDurable(
-            generation=1,
-            shard=ShardFact(step=1, cursor=None, rank=0, file="../key", size_bytes=1, sha256=NAME),
-        ),
+        ShardDurable(generation=1, shard=replace(SHARD_FACT, file="../key")),
+        ShardDurable(generation=1, shard=replace(SHARD_FACT, step=10**12)),
         Parked(generation=1, step=1, at=0, reason="x" * 100_000),
     ],
 )
 def test_messages_that_reach_beyond_the_job(message):
     assert not trespass(KeepFolder(commit=COMMIT), JOB.job_id, "a")
+    assert not trespass(ShardDurable(generation=1, shard=SHARD_FACT), JOB.job_id, "a")
     assert trespass(message, JOB.job_id, "a")
 
 

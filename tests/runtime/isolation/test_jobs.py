@@ -95,7 +95,7 @@ async def until_none(cluster, find, what):
 
 
 def groups_of(node):
-    return ChildGroups(f"{host_wide_name(node.data_dir)}-")
+    return ChildGroups(f"{host_wide_name(node.name, node.data_dir)}-")
 
 
 @BOTH
@@ -121,7 +121,9 @@ async def test_a_job_has_nothing_of_the_node_or_of_another_project(cluster, star
     assert saw["oom"] >= 500
     await other.client.cancel(other.id)
     places = [root / name / part for name in cluster.nodes for part in ("runs", "tmp")]
-    places += [Path("/dev/shm", host_wide_name(root / name), "runs") for name in cluster.nodes]
+    places += [
+        Path("/dev/shm", host_wide_name(name, root / name), "runs") for name in cluster.nodes
+    ]
     left = [place / other.run_id for place in places]
     await until_none(cluster, lambda: filter(Path.exists, left), "the run's directories to go")
 
@@ -229,7 +231,9 @@ async def test_the_next_agent_takes_over_workers_and_their_groups(cluster, start
     await until_checkpoint(cluster, job.client, job.id)
     (worker,) = await job.workers(lambda one: one["pid"])
     node = cluster.nodes[worker["node"]]
-    assert host_wide_name(node.data_dir) in read_text(Path(f"/proc/{worker['pid']}/cgroup"))
+    assert host_wide_name(node.name, node.data_dir) in read_text(
+        Path(f"/proc/{worker['pid']}/cgroup")
+    )
     node.kill()
     killed_s = time.monotonic()
     node.start()
