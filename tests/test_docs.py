@@ -10,7 +10,7 @@ from cyclopts import App
 
 from distroml.cli.certs import certs
 from distroml.cli.checkpoints import checkpoint
-from distroml.cli.main import _COMMANDS
+from distroml.cli.main import _GROUPS
 from distroml.cli.specfile import read_spec
 from distroml.config.settings import build_parser
 from distroml.http.app import ROUTES
@@ -107,7 +107,7 @@ def test_every_route_is_described_and_no_other() -> None:
 
 
 def _commands() -> set[str]:
-    return {name.partition(":")[2] for name in _COMMANDS}
+    return {name.partition(":")[2] for group in _GROUPS.values() for name in group}
 
 
 def _table(text: str, first: str) -> str:

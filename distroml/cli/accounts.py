@@ -7,23 +7,18 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from distroml import tokens
 from distroml.accounts import ALL_PROJECTS, Role
-from distroml.cli.context import Ctx, local_time, print_json, print_table
+from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
 from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
 from distroml.errors import Conflict, InvalidRequest, NotFound
 from distroml.security.certificates import write_new
 
-token = App(
-    name="token",
-    help="Create, list and revoke tokens.",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+token = with_subcommands("token")
 
 
 @token.command(sort_key=0)

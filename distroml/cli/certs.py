@@ -10,20 +10,15 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
-from distroml.cli.context import Ctx, print_json, print_table
+from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
 from distroml.errors import ConfigError
 from distroml.security import certificates
 from distroml.security.credentials import key_id, load_cluster_keys, new_key, node_uri, read_public
 from distroml.text.decoding import recoded
 
-certs = App(
-    name="certs",
-    help="Make and show certificates and keys of a cluster (local files only).",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+certs = with_subcommands("certs")
 
 Dir = Annotated[Path, Parameter(name="--dir")]
 Host = Annotated[list[str] | None, Parameter(name="--host")]

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from distroml.cli.context import (
     Ctx,
@@ -16,6 +16,7 @@ from distroml.cli.context import (
     local_time,
     print_json,
     print_table,
+    with_subcommands,
 )
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.terminal import note, say
@@ -28,12 +29,7 @@ MAX_SHOWN_TENSORS = 200
 
 _NONE = "No checkpoint is committed yet. For what a script saves, see 'distroml files'."
 
-checkpoint = App(
-    name="checkpoint",
-    help="List, show, verify, save, export, import and remove checkpoints.",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+checkpoint = with_subcommands("checkpoint")
 
 Step = Annotated[int | None, Parameter(name="--step")]
 
@@ -248,12 +244,10 @@ def export(
     finally:
         if fetched is not output:
             fetched.unlink(missing_ok=True)
-    if ctx.json:
-        print_json(made)
-    else:
-        say(
-            f"Wrote {output}: step {made['step']} of job {made['job_id']}, {size(made['size_bytes'])}."
-        )
+    ctx.show(
+        made,
+        f"Wrote {output}: step {made['step']} of job {made['job_id']}, {size(made['size_bytes'])}.",
+    )
     return 0
 
 
@@ -334,12 +328,10 @@ def rm(
         return {"job_id": found["job_id"], "step": step}
 
     removed = ctx.run(work)
-    if ctx.json:
-        print_json(removed)
-    else:
-        say(
-            f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files go soon."
-        )
+    ctx.show(
+        removed,
+        f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files go soon.",
+    )
     return 0
 
 

@@ -1,4 +1,4 @@
-"""The options by which commands choose among jobs."""
+"""The options by which commands choose among jobs and projects."""
 
 from __future__ import annotations
 
@@ -13,6 +13,12 @@ from distroml.model import STOPPED, JobStatus
 
 Switch = Annotated[bool, Parameter(show_default=False)]
 Repeated = Annotated[list[str] | None, Parameter(json_list=False)]
+Project = Annotated[str | None, Parameter(help="name of the project; default: DISTROML_PROJECT")]
+
+
+def chosen_project(option: str | None) -> str | None:
+    """What ``--project`` says, else ``DISTROML_PROJECT``."""
+    return default_project() if option is None else option
 
 
 @Parameter(name="*")
@@ -45,7 +51,7 @@ class Choice:
         return {
             "status": status,
             "name": self.name,
-            "project": default_project() if self.project is None else self.project,
+            "project": chosen_project(self.project),
             "group": self.group,
             "tags": self.tag or (),
         }

@@ -13,10 +13,10 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
-from cyclopts import Parameter
+from cyclopts import App, Parameter
 from msgspec import Struct
 
-from distroml.cli.terminal import json_text
+from distroml.cli.terminal import json_text, say
 from distroml.client import AsyncClient
 from distroml.printable import printable
 
@@ -54,8 +54,21 @@ class Context(Struct, frozen=True, kw_only=True):
 
         return asyncio.run(whole())
 
+    def show(self, document: Any, *lines: str) -> None:
+        """Print a result: ``document`` with ``--json``, else ``lines``."""
+        if self.json:
+            print_json(document)
+            return
+        for line in lines:
+            say(line)
+
 
 Ctx = Annotated[Context, Parameter(parse=False)]
+
+
+def with_subcommands(name: str) -> App:
+    """A command that has commands of its own. Its line of help is in ``main``."""
+    return App(name=name, default_parameter=Parameter(negative=()), help_epilogue="")
 
 
 def print_json(document: Any) -> None:

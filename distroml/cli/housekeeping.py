@@ -35,7 +35,10 @@ def label(
         notes: replaces the notes; '' removes them.
         group: replaces the group; '' removes it.
     """
-    tags = dict.fromkeys(plain_tags(untag or ())) | plain_tags(tag or ())
+    removed = plain_tags(untag or ())
+    if any(removed.values()):
+        raise InvalidRequest("--untag takes the name of a tag, without =VALUE.")
+    tags = dict.fromkeys(removed) | plain_tags(tag or ())
     if not tags and notes is None and group is None:
         raise InvalidRequest(
             "Say what to change: --tag, --untag, --notes or --group. 'distroml job' shows them."

@@ -184,8 +184,5 @@ def _write(
         done = "stops once its script has had time to save"
     if answer.get("outcome") == STOPPED:
         done = "is stopped"  # it did not run, or was stopped before
-    if ctx.json:
-        print_json(answer)
-    else:
-        say(f"Job {found['job_id']} ({found['name']}) {done}.")
+    ctx.show(answer, f"Job {found['job_id']} ({found['name']}) {done}.")
     return 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
+from distroml.cli.choosing import chosen_project
 from distroml.cli.terminal import note
 from distroml.client import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound
@@ -32,8 +33,13 @@ class Use(Enum):
     """The job or some of its data is deleted."""
 
 
-def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
+def choose(
+    reference: str, jobs: Iterable[Json], use: Use = Use.SHOW, project: str | None = None
+) -> Json:
     """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
+
+    Args:
+        project: a name counts only in this one, since other teams use the same names.
 
     Raises:
         InvalidRequest: several jobs fit, or the prefix is too short for a change.
@@ -44,7 +50,7 @@ def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
         if reference in (job["job_id"], job.get("run_id")):
             return job
     if named := [job for job in known if job.get("name") == reference]:
-        return _of_name(reference, named, use)
+        return _of_name(reference, _in_project(reference, named, project), use)
     begun = [job for job in known if job["job_id"].startswith(reference)]
     if not begun:
         raise NotFound(f"No job has the id, id prefix or name {reference!r}; see 'distroml jobs'.")
@@ -53,6 +59,15 @@ def choose(reference: str, jobs: Iterable[Json], use: Use = Use.SHOW) -> Json:
     if use is not Use.SHOW:
         _check_prefix(reference, begun[0], known)
     return begun[0]
+
+
+def _in_project(name: str, named: Sequence[Json], project: str | None) -> list[Json]:
+    if own := [job for job in named if project in (None, job.get("project", project))]:
+        return own
+    raise NotFound(
+        f"No job of project '{project}' has the name {name!r}; other projects have {_listed(named)}. "
+        "Give the id, or set DISTROML_PROJECT to that project."
+    )
 
 
 def _of_name(name: str, named: Sequence[Json], use: Use) -> Json:
@@ -94,7 +109,9 @@ def _listed(jobs: Sequence[Json]) -> str:
     return f"{shown} and {more} more" if more > 0 else shown
 
 
-async def find_job(client: AsyncClient, reference: str, use: Use = Use.SHOW) -> Json:
+async def find_job(
+    client: AsyncClient, reference: str, use: Use = Use.SHOW, *, project: str | None = None
+) -> Json:
     """The job that ``reference`` means, as it is now."""
     if not reference:
         raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
@@ -103,7 +120,8 @@ async def find_job(client: AsyncClient, reference: str, use: Use = Use.SHOW) -> 
     except (NotFound, InvalidRequest):
         pass
     named = await _jobs(client, reference) if len(reference) <= MAX_NAME else []
-    return await client.job(choose(reference, named or await _jobs(client), use)["job_id"])
+    found = choose(reference, named or await _jobs(client), use, chosen_project(project))
+    return await client.job(found["job_id"])
 
 
 async def _jobs(client: AsyncClient, name: str | None = None) -> list[Json]:

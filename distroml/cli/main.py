@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Annotated, TextIO
 
-from cyclopts import App, CycloptsError, Parameter
+from cyclopts import App, CycloptsError, Group, Parameter
 
 from distroml import __version__
 from distroml.cli.context import STDIN, Context
@@ -33,7 +33,7 @@ EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
   1    a job that was followed is FAILED, CANCELLED or STOPPED
   2    wrong usage, or an invalid job specification
-  3    no such job
+  3    no such job, project or the like
   4    the job's state does not allow it
   5    no node answered in time
   70   an internal error (please report it)
@@ -49,6 +49,7 @@ Environment:
   DISTROML_TOKEN       your token, in place of the one that login saved
   DISTROML_TOKEN_FILE  a file with it
   DISTROML_CA_FILE     the authority of the nodes' certificates
+  DISTROML_PROJECT     the project to submit to, list and look names up in
   NO_COLOR             set: no colours"""
 
 
@@ -61,43 +62,54 @@ app = App(
     default_parameter=Parameter(negative=()),
     result_action="return_value",
 )
-# what to import -> one line of help; the modules are only imported for the command that is called
-_COMMANDS = {
-    "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
-    "jobs:jobs": "List jobs, the newest first.",
-    "jobs:job": "Show a job, its workers and its result.",
-    "summaries:summary": "Show steps, rate, time left and loss of jobs.",
-    "watch:watch": "Watch a job until it is finished.",
-    "logs:logs": "Print the output of a job's workers.",
-    "files:files": "List or fetch the files that a script has written.",
-    "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
-    "incidents:incidents": "List a job's failures and recoveries.",
-    "pausing:pause": "Save a job's state and free its slots.",
-    "pausing:resume": "Let a paused job go on.",
-    "jobs:stop": "End an active job after a final checkpoint.",
-    "jobs:cancel": "End an active job now.",
-    "jobs:rm": "Forget a finished job.",
-    "webhooks:webhook": "Have other programs told when jobs end or recover.",
-    "housekeeping:purge": "Forget many finished jobs, by status, age or name.",
-    "housekeeping:label": "Change tags, notes or group of a job.",
-    "experiments:experiments": "Search runs by metrics, parameters and tags.",
-    "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
-    "experiments:compare": "Show runs side by side.",
-    "projects:project": "List, show, create, change and remove projects with their quotas.",
-    "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",
-    "cluster:nodes": "List the nodes and what each offers.",
-    "cluster:cluster": "Show the leader, the nodes and how much is in use.",
-    "cluster:leader": "Show the leader, or hand leadership to another node.",
-    "cluster:drain": "Move a node's workers elsewhere after a whole step.",
-    "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
-    "login:login": "Save a cluster's address and your token for later commands.",
-    "login:logout": "Forget a saved login.",
-    "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
-    "accounts:whoami": "Show who you are to the cluster, and your roles.",
-    "accounts:token": "Create, list and revoke tokens.",
-    "accounts:audit": "Show who did what.",
-    "certs:certs": "Make and show a cluster's certificates and keys.",
+# heading -> what to import -> one line of help; the modules are only imported for the command that is called
+_GROUPS = {
+    "Run jobs": {
+        "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
+        "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
+        "pausing:pause": "Save a job's state and free its slots.",
+        "pausing:resume": "Let a paused job go on.",
+        "jobs:stop": "End an active job after a final checkpoint.",
+        "jobs:cancel": "End an active job now.",
+        "jobs:rm": "Forget a finished job.",
+        "housekeeping:purge": "Forget many finished jobs, by status, age or name.",
+    },
+    "Follow jobs": {
+        "jobs:jobs": "List jobs, the newest first.",
+        "jobs:job": "Show a job, its workers and its result.",
+        "summaries:summary": "Show steps, rate, time left and loss of jobs.",
+        "watch:watch": "Watch a job until it is finished.",
+        "logs:logs": "Print the output of a job's workers.",
+        "incidents:incidents": "List a job's failures and recoveries.",
+        "webhooks:webhook": "Have other programs told when jobs end or recover.",
+    },
+    "Results": {
+        "files:files": "List or fetch the files that a script has written.",
+        "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
+        "experiments:experiments": "Search runs by metrics, parameters and tags.",
+        "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
+        "experiments:compare": "Show runs side by side.",
+        "housekeeping:label": "Change tags, notes or group of a job.",
+    },
+    "Accounts and projects": {
+        "login:login": "Save a cluster's address and your token for later commands.",
+        "login:logout": "Forget a saved login.",
+        "accounts:whoami": "Show who you are to the cluster, and your roles.",
+        "accounts:token": "Create, list and revoke tokens.",
+        "projects:project": "List, show, create, change and remove projects with their quotas.",
+        "accounts:audit": "Show who did what.",
+    },
+    "Cluster": {
+        "cluster:cluster": "Show the leader, the nodes and how much is in use.",
+        "cluster:nodes": "List the nodes and what each offers.",
+        "cluster:leader": "Show the leader, or hand leadership to another node.",
+        "cluster:drain": "Move a node's workers elsewhere after a whole step.",
+        "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
+        "certs:certs": "Make and show a cluster's certificates and keys.",
+        "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",
+    },
 }
+_GLOBAL = Group("Global options", sort_key=len(_GROUPS))
 _WITH_COMMANDS = frozenset(
     {
         "accounts:token",
@@ -109,22 +121,33 @@ _WITH_COMMANDS = frozenset(
     }
 )
 """Commands with subcommands: the library lets only their own module set more than name and help."""
-for _place, (_target, _help) in enumerate(_COMMANDS.items()):
-    app.command(
-        f"distroml.cli.{_target}",
-        name=_target.partition(":")[2],
-        help=_help,
-        sort_key=_place,
-        **({} if _target in _WITH_COMMANDS else {"help_epilogue": ""}),
-    )
+
+
+def _add_commands() -> None:
+    for position, (heading, commands) in enumerate(_GROUPS.items()):
+        group = Group(heading, sort_key=position)
+        for place, (target, text) in enumerate(commands.items()):
+            app.command(
+                f"distroml.cli.{target}",
+                name=target.partition(":")[2],
+                help=text,
+                group=group,
+                sort_key=place,
+                **({} if target in _WITH_COMMANDS else {"help_epilogue": ""}),
+            )
+    for flag in ("--help", "--version"):
+        app[flag].group = app.meta[flag].group = _GLOBAL
+
+
+_add_commands()
 
 
 @app.meta.default
 def _launch(
     *tokens: Annotated[str, Parameter(show=False, allow_leading_hyphen=True)],
-    url: str | None = None,
-    json: Annotated[bool, Parameter(show_default=False)] = False,
-    timeout: float = DEFAULT_TIMEOUT_S,
+    url: Annotated[str | None, Parameter(group=_GLOBAL)] = None,
+    json: Annotated[bool, Parameter(group=_GLOBAL, show_default=False)] = False,
+    timeout: Annotated[float, Parameter(group=_GLOBAL)] = DEFAULT_TIMEOUT_S,
 ) -> int:
     """Bind the global options and run the command.
 

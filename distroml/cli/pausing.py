@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from distroml.cli.context import Ctx, JobReference, print_json
+from distroml.cli.context import Ctx, JobReference
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import shown_status
 from distroml.errors import Conflict
@@ -52,8 +51,5 @@ def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 
 def _tell(ctx: Ctx, job: Json, what: str) -> int:
-    if ctx.json:
-        print_json(job)
-    else:
-        say(f"Job {job['job_id']} ({job['name']}) {what}.")
+    ctx.show(job, f"Job {job['job_id']} ({job['name']}) {what}.")
     return 0

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
-from distroml.cli.context import Ctx, print_json, print_table
+from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
 from distroml.cli.terminal import say
 from distroml.client import Json
 from distroml.client.sizes import size
@@ -30,12 +30,7 @@ _EXAMPLES: Final[dict[Callable[[str], float], str]] = {
     parse_size: "a size such as 500GB or 1.5TiB",
 }
 
-project = App(
-    name="project",
-    help="List, show, create, change and remove projects with their quotas.",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+project = with_subcommands("project")
 
 
 @Parameter(name="*")
@@ -163,10 +158,7 @@ def set_(name: str, /, *, settings: Settings | None = None, ctx: Ctx) -> int:
 def rm(name: str, /, *, ctx: Ctx) -> int:
     """Remove a project that has no jobs; tokens lose their roles in it."""
     ctx.run(lambda client: client.remove_project(name))
-    if ctx.json:
-        print_json({"name": name, "removed": True})
-    else:
-        say(f"Project {name} is removed.")
+    ctx.show({"name": name, "removed": True}, f"Project {name} is removed.")
     return 0
 
 

@@ -5,25 +5,19 @@ from __future__ import annotations
 import asyncio
 from typing import Annotated, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
-from distroml.cli.context import Context, Ctx, local_time, print_json, print_table
+from distroml.cli.choosing import Project, chosen_project
+from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
 from distroml.cli.lookup import find_job
-from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
 from distroml.errors import Unavailable
 from distroml.webhooks import LEASE_S, DeliveryStatus
 
 POLL_S = 0.25
 
-webhook = App(
-    name="webhook",
-    help="Have other programs told when jobs end or recover.",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+webhook = with_subcommands("webhook")
 
-Project = Annotated[str | None, Parameter(help="name of the project", env_var="DISTROML_PROJECT")]
 Job = Annotated[str | None, Parameter(help="only this job: its id, a prefix of it, or its name")]
 WebhookId = Annotated[str, Parameter(name="ID", help="as 'distroml webhook ls' shows it")]
 Event = Literal["completed", "failed", "cancelled", "recovered"]
@@ -49,18 +43,18 @@ def add(
     async def work(client: AsyncClient) -> Json:
         events = [f"job.{one}" for one in dict.fromkeys(on)]
         return await client.add_webhook(
-            receiver, project=project, job_id=await _job_id(client, job), events=events
+            receiver, events=events, **await _scope(client, project, job)
         )
 
     made = ctx.run(work)
     name = made["webhook_id"]
-    _show(ctx, made, f"{name} is added; try it with 'distroml webhook test {name}'.")
+    ctx.show(made, f"{name} is added; try it with 'distroml webhook test {name}'.")
 
 
 @webhook.command(alias="list", sort_key=1)
 def ls(*, project: Project = None, ctx: Ctx) -> None:
     """List webhooks."""
-    page = ctx.run(lambda client: client.webhooks(project=project))
+    page = ctx.run(lambda client: client.webhooks(project=chosen_project(project)))
     if ctx.json:
         print_json(page)
         return
@@ -83,9 +77,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
 @webhook.command(sort_key=2)
 def rm(webhook_id: WebhookId, /, *, ctx: Ctx) -> None:
     """Remove a webhook with what is pending for it."""
-    _show(
-        ctx, ctx.run(lambda client: client.remove_webhook(webhook_id)), f"{webhook_id} is removed."
-    )
+    ctx.show(ctx.run(lambda client: client.remove_webhook(webhook_id)), f"{webhook_id} is removed.")
 
 
 @webhook.command(name="test", sort_key=3)
@@ -103,7 +95,7 @@ def ping(webhook_id: WebhookId, /, *, ctx: Ctx) -> int:
         raise Unavailable(f"{name} is not sent yet; see 'distroml webhook deliveries'.")
 
     row = ctx.run(work)
-    _show(ctx, row, f"{row['status']}: {row['result']}")
+    ctx.show(row, f"{row['status']}: {row['result']}")
     return 0 if row["status"] == DeliveryStatus.DELIVERED else 1
 
 
@@ -112,7 +104,7 @@ def deliveries(*, project: Project = None, job: Job = None, ctx: Ctx) -> None:
     """List the newest notifications and what came of them."""
 
     async def work(client: AsyncClient) -> Json:
-        return await client.deliveries(project=project, job_id=await _job_id(client, job))
+        return await client.deliveries(**await _scope(client, project, job))
 
     page = ctx.run(work)
     if ctx.json:
@@ -141,8 +133,10 @@ def secret(*, project: Project = None, rotate: bool = False, ctx: Ctx) -> None:
     Args:
         rotate: make a new one; the old one signs beside it for a day.
     """
-    found = ctx.run(lambda client: client.webhook_secret(project=project, rotate=rotate))
-    _show(ctx, found, found["secret"])
+    found = ctx.run(
+        lambda client: client.webhook_secret(project=chosen_project(project), rotate=rotate)
+    )
+    ctx.show(found, found["secret"])
 
 
 @webhook.command(sort_key=6)
@@ -157,15 +151,12 @@ def allow(*destinations: str, undo: bool = False, ctx: Ctx) -> None:
         page = ctx.run(lambda client: client.allow_destinations(*destinations, undo=undo))
     else:
         page = ctx.run(AsyncClient.allowed_destinations)
-    _show(ctx, page, f"Notifications may go to: {', '.join(page['allowed']) or 'nowhere'}")
+    ctx.show(page, f"Notifications may go to: {', '.join(page['allowed']) or 'nowhere'}")
 
 
-async def _job_id(client: AsyncClient, reference: str | None) -> str | None:
-    return None if reference is None else str((await find_job(client, reference))["job_id"])
-
-
-def _show(ctx: Context, document: Json, sentence: str) -> None:
-    if ctx.json:
-        print_json(document)
-    else:
-        say(sentence)
+async def _scope(client: AsyncClient, project: str | None, job: str | None) -> Json:
+    """``--project`` and ``--job`` as the client's methods take them. A job brings its own project."""
+    if job is None:
+        return {"project": chosen_project(project)}
+    found = await find_job(client, job, project=project)
+    return {"project": project, "job_id": found["job_id"]}

@@ -9,9 +9,17 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
-from distroml.cli.context import Context, Ctx, local_time, print_json, print_json_line, print_table
+from distroml.cli.choosing import Project, chosen_project
+from distroml.cli.context import (
+    Ctx,
+    local_time,
+    print_json,
+    print_json_line,
+    print_table,
+    with_subcommands,
+)
 from distroml.cli.terminal import say
 from distroml.client import Json
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
@@ -22,26 +30,18 @@ from distroml.worker_groups import Rule, name_ranks
 SHELL_HEARTBEAT_TIMEOUT_S = 3600.0
 """A shell script has nothing that sends heartbeats by itself."""
 
-workers = App(
-    name="workers",
-    help="Coordinate processes that Slurm, Kubernetes or torchrun start.",
-    default_parameter=Parameter(negative=()),
-    help_epilogue="",
-)
+workers = with_subcommands("workers")
 
-Project = Annotated[
-    str | None, Parameter(help="the project of the group", env_var="DISTROML_PROJECT")
-]
 Worker = Annotated[str, Parameter(env_var="DISTROML_WORKER", help="what 'register' printed")]
 Round = Annotated[int, Parameter(help="barriers and agreements that this worker has passed")]
 Wait = Annotated[float, Parameter(help="seconds to wait for the other ranks")]
 FromLauncher = Annotated[int | None, Parameter(help="default: from the launcher's variables")]
 
 
-@workers.command(sort_key=0)
+@workers.command(alias="list", sort_key=0)
 def ls(*, project: Project = None, ctx: Ctx) -> None:
     """List the groups of a project."""
-    answer = ctx.run(lambda client: client.worker_groups(project=project))
+    answer = ctx.run(lambda client: client.worker_groups(project=chosen_project(project)))
     if ctx.json:
         print_json(answer)
         return
@@ -65,7 +65,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
 @workers.command(sort_key=1)
 def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
     """Show a group's workers, whom they wait for, and its newest checkpoint."""
-    answer = ctx.run(lambda client: client.worker_group(group, project=project))
+    answer = ctx.run(lambda client: client.worker_group(group, project=chosen_project(project)))
     if ctx.json:
         print_json(answer)
         return
@@ -89,8 +89,8 @@ def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
 @workers.command(sort_key=2)
 def rm(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
     """Forget a group in which no worker lives, so that its name starts afresh. Its files stay."""
-    ctx.run(lambda client: client.remove_worker_group(group, project=project))
-    _print(ctx, {"removed": group}, f"Removed group {group}.")
+    ctx.run(lambda client: client.remove_worker_group(group, project=chosen_project(project)))
+    ctx.show({"name": group, "removed": True}, f"Group {group} is removed.")
 
 
 @workers.command(sort_key=3)
@@ -123,19 +123,19 @@ def register(
             worker_id or f"{socket.gethostname()}-{place.rank}",
             rank=place.rank,
             world_size=place.world_size,
-            project=project,
+            project=chosen_project(project),
             ip=ip,
             port=port,
             heartbeat_timeout_s=heartbeat_timeout,
         )
     )
-    _print(ctx, answer, "{project}/{group}/{rank}/{session}".format_map(answer))
+    ctx.show(answer, "{project}/{group}/{rank}/{session}".format_map(answer))
 
 
 @workers.command(sort_key=4)
 def heartbeat(*, worker: Worker, ctx: Ctx) -> None:
     """Say once that a worker lives."""
-    _print(ctx, ctx.run(lambda client: client.heartbeat(_parsed(worker))))
+    ctx.show(ctx.run(lambda client: client.heartbeat(_parsed(worker))))
 
 
 @workers.command(sort_key=5)
@@ -146,7 +146,7 @@ def barrier(
     answer = ctx.run(
         lambda client: client.barrier(_parsed(worker), name, round=round, timeout_s=wait)
     )
-    _print(ctx, _done(answer, wait))
+    ctx.show(_done(answer, wait))
 
 
 @workers.command(sort_key=6)
@@ -174,7 +174,7 @@ def agree(
     )
     agreed = _done(answer, wait)["value"]
     if ctx.json or isinstance(agreed, str):
-        _print(ctx, answer, agreed)
+        ctx.show(answer, agreed)
     else:
         print_json_line(agreed)
 
@@ -196,7 +196,7 @@ def checkpoint(
             timeout_s=wait,
         )
     )
-    _print(ctx, _done(answer, wait), f"Step {step} is committed.")
+    ctx.show(_done(answer, wait), f"Step {step} is committed.")
 
 
 @workers.command(sort_key=8)
@@ -232,21 +232,13 @@ def shards(
             dataset=dataset,
         )
     )
-    _print(ctx, answer, *("{index} {start} {end}".format_map(one) for one in answer["shards"]))
+    ctx.show(answer, *("{index} {start} {end}".format_map(one) for one in answer["shards"]))
 
 
 @workers.command(sort_key=9)
 def leave(*, worker: Worker, ctx: Ctx) -> None:
     """Say that a worker ends."""
-    _print(ctx, ctx.run(lambda client: client.leave_worker_group(_parsed(worker))))
-
-
-def _print(ctx: Context, answer: Json, *lines: str) -> None:
-    if ctx.json:
-        print_json(answer)
-        return
-    for line in lines:
-        say(line)
+    ctx.show(ctx.run(lambda client: client.leave_worker_group(_parsed(worker))))
 
 
 def _parsed(worker: str) -> Json:

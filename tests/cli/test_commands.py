@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from distroml.cli.context import local_time
-from distroml.cli.main import _COMMANDS, EPILOGUE, EXIT_INTERRUPTED, EXIT_USAGE
+from distroml.cli.main import _GROUPS, EPILOGUE, EXIT_INTERRUPTED, EXIT_USAGE
 from distroml.client import AsyncClient
 from distroml.errors import DistroMLError, all_kinds
 from distroml.misspelt import field_types
@@ -330,9 +330,11 @@ def test_help_lists_commands_exit_codes_and_variables(cli: Cli) -> None:
     assert "DISTROML_URL" in EPILOGUE
     for line in EPILOGUE.splitlines():
         assert line.strip() in out
-    for target, text in _COMMANDS.items():
-        assert text.split()[0] in out
-        assert cli(target.partition(":")[2], "--help").code == 0
+    for heading, commands in _GROUPS.items():
+        panel = out.partition(f"─ {heading} ─")[2].partition("╰")[0]
+        for name in (target.partition(":")[2] for target in commands):
+            assert f"│ {name} " in panel
+            assert cli(name, "--help").code == 0
     for verb in ("list", "show", "verify", "now", "export", "import", "rm"):
         assert verb in cli("checkpoint", "--help").out
         assert cli("checkpoint", verb, "--help").code == 0

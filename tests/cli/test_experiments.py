@@ -75,6 +75,7 @@ def test_labels_come_from_file_and_options_and_change_later(shown: Shown) -> Non
     )
     assert job["tags"] == {"torch": "2.10", "draft": "", "git.branch": "a=b"}
     assert job["spec"]["resources"]["memory_bytes"] == 2**30
+    assert "without =VALUE" in shown("label wide --untag torch=1.0", 2)
     shown("label wide --untag draft --untag git.branch --tag best")
     assert "group g\ntags torch=2.10, best\nnotes é\n" in shown("job wide")
     assert "g torch=2.10, best" in shown("jobs --tag best --tag torch=2.10")
