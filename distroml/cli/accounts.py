@@ -122,7 +122,9 @@ def revoke(
         return 0
     say(f"Revoked '{answer['name']}' ({answer['token_id']}).")
     if nodes := answer["unconfirmed_nodes"]:
-        note(f"Not confirmed by: {', '.join(nodes)}. It can read there for about ten more seconds.")
+        note(
+            f"Not confirmed by: {', '.join(nodes)}. It can read there for up to their --stale-reads-ms."
+        )
     return 0
 
 

@@ -90,7 +90,7 @@ class RevokedToken(TokenView, frozen=True, kw_only=True):
     unconfirmed_nodes: Annotated[
         list[str],
         Meta(
-            description="nodes that have not confirmed it; they may allow reads for about ten more seconds"
+            description="nodes that have not confirmed it; they may allow reads for up to their stale_reads_ms"
         ),
     ]
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml.accounts import Role
+from distroml.accounts import Caller, Role
 from distroml.http.limits import JSON_TYPE
 from distroml.http.routes.served import ROUTES
 from distroml.http.table import Access
@@ -130,3 +130,20 @@ async def test_a_download_ends_when_its_token_is_revoked(
     monkeypatch.setattr(tenants.node.job_files, "contents", contents)
     with pytest.raises(aiohttp.ClientError):
         await api.get(f"/api/jobs/{JOB}/files/train.py", headers=bearer(token))
+
+
+async def test_a_download_outlasts_a_token_of_the_identity_provider(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def verify(jwt: str) -> Caller:
+        return Caller(name=jwt, subject="oidc:1", roles={"*": Role.READ}, expires_at=time.time())
+
+    async def contents(job: Job, entry: Entry) -> AsyncIterator[bytes]:
+        yield b"x"
+        await tenants.api.get("/health")  # time to notice the expiry
+        yield b"x" * (entry.size_bytes - 1)
+
+    monkeypatch.setattr(tenants.node.authenticator, "_verify_jwt", verify)
+    monkeypatch.setattr(tenants.node.job_files, "contents", contents)
+    reply = await tenants.api.get(f"/api/jobs/{JOB}/files/train.py", headers=bearer("researcher"))
+    assert (reply.status, len(reply.body)) == (200, int(reply.headers["Content-Length"]))
