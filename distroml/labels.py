@@ -25,8 +25,9 @@ Tags = Annotated[
 ]
 Notes = Annotated[str, Meta(max_length=2000, description="free text about the job")]
 Group = Annotated[str, Meta(max_length=63, description="a name that related jobs share")]
+_Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 Params = Annotated[
-    dict[TagName, bool | int | float | TagValue],
+    dict[TagName, bool | _Int64 | float | TagValue],
     Meta(
         max_length=MAX_PARAMS,
         description="further parameters to compare runs by, such as those in a configuration file; workers do not get them",

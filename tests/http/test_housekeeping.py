@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import Any
 
 import pytest
 
 from distroml.accounts import Role
+from distroml.client import AsyncClient
 from distroml.commands.housekeeping import PURGE_BATCH
-from distroml.errors import Unavailable
+from distroml.errors import InvalidRequest, Unavailable
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, Reply
 from tests.http.runs import add, ended
@@ -141,3 +143,16 @@ async def test_a_purge_stays_where_the_caller_may_submit(api: Api) -> None:
     assert (await purge(api, headers, project="text")).status == 404
     for dry_run in (True, False):
         assert (await purge(api, headers, all=True, dry_run=dry_run)).json["removed"] == ["vision"]
+
+
+@pytest.mark.parametrize("age_s", [math.inf, math.nan])
+async def test_an_age_that_json_cannot_hold_does_not_widen_a_purge(api: Api, age_s: float) -> None:
+    async with AsyncClient(api.base) as client:
+        with pytest.raises(InvalidRequest, match="older_than_s"):
+            await client.purge(status="FAILED", older_than_s=age_s)
+
+
+async def test_a_parameter_that_the_log_cannot_hold_is_refused(api: Api) -> None:
+    refused = await api.call("POST", "/api/jobs", json={"params": {"flops": 10**25}})
+    assert refused.status == 422
+    assert "params" in refused.json["detail"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Literal
 from urllib.parse import quote
@@ -113,6 +114,11 @@ class ExperimentCalls(Calls):
             all: needed where no condition is given.
             dry_run: only say what would be removed.
         """
+        # JSON would make null of it, which means any age.
+        if older_than_s is not None and not math.isfinite(older_than_s):
+            raise InvalidRequest(
+                f"older_than_s must be a finite number, not {older_than_s}.", field="older_than_s"
+            )
         body = _body(
             status=status,
             older_than_s=older_than_s,

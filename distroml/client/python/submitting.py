@@ -179,8 +179,10 @@ def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
 def _param(value: object) -> bool | int | float | str:
     if isinstance(value, bool):
         return value
-    if isinstance(value, numbers.Real) and abs(float(value)) < 2**63:  # which NaN is not
-        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    if isinstance(value, numbers.Real):
+        number = int(value) if isinstance(value, numbers.Integral) else float(value)
+        if abs(number) < 2**63:  # which NaN is not
+            return number
     return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
 
 
