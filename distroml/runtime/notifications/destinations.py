@@ -20,22 +20,16 @@ from yarl import URL
 
 from distroml.errors import InvalidSpec
 
-_NEVER: Final = tuple(
-    map(
-        ip_network,
-        (
-            *("169.254.0.0/16", "fe80::/10"),  # link-local
-            *(
-                "100.100.100.200",
-                "168.63.129.16",
-                "192.0.0.192",
-                "fd00:ec2::/32",
-                "fd20:ce::254",
-            ),  # other metadata services
-            *("0.0.0.0/8", "::", "224.0.0.0/3", "ff00::/8"),  # no single host
-        ),
-    )
+_LINK_LOCAL: Final = ("169.254.0.0/16", "fe80::/10")
+_OTHER_METADATA: Final = (
+    "100.100.100.200",
+    "168.63.129.16",
+    "192.0.0.192",
+    "fd00:ec2::/32",
+    "fd20:ce::254",
 )
+_NO_SINGLE_HOST: Final = ("0.0.0.0/8", "::", "224.0.0.0/3", "ff00::/8")
+_NEVER: Final = tuple(map(ip_network, _LINK_LOCAL + _OTHER_METADATA + _NO_SINGLE_HOST))
 _NAT64: Final = ip_network("64:ff9b::/96")
 _NAME: Final = re.compile(r"\*|(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z][a-z0-9_-]{0,62}")
 _WITH_PORT: Final = re.compile(r"(?:\[(.+)\]|([^:]+)):([0-9]{1,5})")

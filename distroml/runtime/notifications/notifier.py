@@ -93,9 +93,8 @@ class Notifier:
 
     async def _send(self, project: str, delivery: Delivery) -> None:
         try:
-            with contextlib.suppress(
-                DistroMLError
-            ):  # no quorum: it is still pending when there is one again
+            # Without a quorum it stays pending until there is one again.
+            with contextlib.suppress(DistroMLError):
                 await self._attempt(project, delivery)
         finally:
             del self._sending[delivery.delivery_id]
