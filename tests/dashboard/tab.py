@@ -17,6 +17,8 @@ _LOOKS: tuple[tuple[str, ViewportSize, Literal["dark", "light"]], ...] = (
     ("-narrow-dark", NARROW, "dark"),
     ("", WIDE, "light"),
 )
+_OF_THE_HOST = ("ERR_NETWORK_CHANGED", "status of 503")
+"""What a host causes that gains an address or stalls for seconds. The page asks again."""
 _DRAWN = "new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))"
 
 
@@ -27,7 +29,7 @@ class Tab:
         self.page = page
         self.errors: list[str] = []
         self._screenshots = screenshots
-        self._expected: list[str] = []
+        self._expected = list(_OF_THE_HOST)
         page.set_default_timeout(WAIT_S * 1000)
         page.on("console", self._on_console)
         page.on("pageerror", lambda error: self.errors.append(error.stack or error.message))
