@@ -105,6 +105,8 @@ class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
     saving: GroupCheckpoint | None = None
     checkpoint: GroupCheckpoint | None = None
     """The newest that all ranks have reported."""
+    previous_checkpoint: GroupCheckpoint | None = None
+    """The one before it, to go back to if a file of the newest is damaged."""
     revision: int = 0
     """Grows with each change that waiting workers have to hear of; a single arrival is none."""
     changed_at: float = 0.0

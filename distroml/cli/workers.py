@@ -104,6 +104,7 @@ def register(
     ip: str = "",
     port: int = 0,
     heartbeat_timeout: float = SHELL_HEARTBEAT_TIMEOUT_S,
+    damaged_step: int | None = None,
     project: Project = None,
     ctx: Ctx,
 ) -> None:
@@ -115,6 +116,7 @@ def register(
         ip: where other workers reach it.
         port: where other workers reach it.
         heartbeat_timeout: seconds without 'heartbeat' after which it is dead.
+        damaged_step: of the newest checkpoint, if it cannot be read; all go back to the one before.
     """
     place = placement(os.environ, group, rank, world_size)
     answer = ctx.run(
@@ -127,6 +129,7 @@ def register(
             ip=ip,
             port=port,
             heartbeat_timeout_s=heartbeat_timeout,
+            damaged_step=damaged_step,
         )
     )
     ctx.show(answer, "{project}/{group}/{rank}/{session}".format_map(answer))

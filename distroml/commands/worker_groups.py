@@ -20,6 +20,8 @@ class RegisterWorker(Command, frozen=True, gc=False, kw_only=True):
     worker: ExternalWorker
     previous_session: str | None = None
     """Of the same process, if it registers again."""
+    damaged_step: int | None = None
+    """A checkpoint that it cannot read. If that is still the newest, the group goes back to the one before."""
 
 
 class FromWorker(Command, frozen=True, gc=False, kw_only=True):

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 import socket
+import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,9 +26,11 @@ from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
 from distroml.client.submission import default_project
 from distroml.errors import (
     Conflict,
+    CorruptCheckpoint,
     DistroMLError,
     InvalidRequest,
     NotFound,
+    StoreError,
     WorkerFenced,
     WorkerLost,
 )
@@ -50,6 +53,7 @@ MAX_HEARTBEAT_INTERVAL_S = 10.0
 """Keeps a connection open: at exit, Python can no longer look a host name up for a new one."""
 LEAVE_TIMEOUT_S = 5.0
 
+_DAMAGE = (CorruptCheckpoint, MissingFile)
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
@@ -94,7 +98,10 @@ class TrainingOrchestrator:
         self._registration: Json | None = None
         self._next_session = new_key()
         """Kept until it is answered: a registration that failed may have taken effect."""
+        self._ip, self._port = "", 0
         self._round = 0
+        self._committed_path = ""
+        """The file last saved or loaded. The next save spares it, for the group to go back to."""
         self._in_round, self._saving = asyncio.Lock(), asyncio.Lock()
         self._beating: asyncio.Task[None] | None = None
         atexit.register(self._close)
@@ -107,28 +114,8 @@ class TrainingOrchestrator:
 
     async def register_worker(self, ip: str = "", port: int = 0) -> Json:
         """Take the rank and begin to send heartbeats; does not wait for other ranks, who find the address in ``workers``."""
-
-        async def register(client: AsyncClient) -> Json:
-            async with self._in_round:
-                worker = await client.register_worker(
-                    self.group,
-                    self.worker_id,
-                    rank=self.rank,
-                    world_size=self.world_size,
-                    project=self._project,
-                    ip=ip,
-                    port=port,
-                    heartbeat_timeout_s=self._heartbeat_timeout_s,
-                    session=self._next_session,
-                    previous_session=self._registration["session"] if self._registration else None,
-                )
-                self._registration, self._next_session, self._round = worker, new_key(), 0
-            if self._beating is not None:
-                self._beating.cancel()
-            self._beating = asyncio.create_task(self._beat(client, worker))
-            return dict(worker)
-
-        return await self._run(register)
+        self._ip, self._port = ip, port
+        return await self._register()
 
     async def heartbeat(self) -> Json:
         """Send one more heartbeat now, to learn whether this process still counts and which ranks are ``lost``."""
@@ -217,7 +204,9 @@ class TrainingOrchestrator:
                     timeout_s=timeout_s,
                 )
                 committed = self._value(f"checkpoint {step}", answer)
-                await asyncio.to_thread(files.prune, saved, {committed["path"]})
+                before, self._committed_path = self._committed_path, committed["path"]
+                spare = {committed["path"], before} if keep_last > 1 else {committed["path"]}
+                await asyncio.to_thread(files.prune, saved, spare)
 
         await self._run(save)
 
@@ -230,10 +219,13 @@ class TrainingOrchestrator:
             rank: whose file to read; default: this rank's. Required after the world size has changed.
 
         Raises:
-            StoreError: the file is missing or damaged. No older one is taken, since other ranks would not.
+            WorkerLost: the file is missing or damaged, and all ranks start over from the checkpoint before.
+                A single worker gets that one at once, with a warning.
+            StoreError: that one cannot be read either, or the store has failed.
         """
         whose = self.rank if rank is None else rank
-        committed = (await self._describe(whose))["checkpoint"]
+        group = await self._describe(whose)
+        committed = group["checkpoint"]
         if committed is None:
             return None
         step, ranks = committed["step"], committed["world_size"]
@@ -243,17 +235,10 @@ class TrainingOrchestrator:
                 f"say whose file to load, with rank=0 to {ranks - 1}.",
                 field="rank",
             )
-        (file,) = committed["files"]
         try:
-            data = await asyncio.to_thread(
-                read_verified, open_place(place), file["path"], file["sha256"]
-            )
-        except MissingFile:
-            raise MissingFile(
-                f"Group '{self.group}' has committed step {step}, but '{file['path']}' is not in this place. "
-                f"Load it from where it was saved, or start afresh after 'distroml workers rm {self.group}'."
-            ) from None
-        return LoadedBytes(step, data)
+            return await self._read(place, committed)
+        except _DAMAGE as damage:
+            return await self._go_back(place, group, damage)
 
     async def close(self) -> None:
         """Leave the group. Ranks that wait for this one get ``WorkerLost``."""
@@ -271,6 +256,61 @@ class TrainingOrchestrator:
                 "This orchestrator is closed, or was made before a fork; make a new one."
             )
         return await asyncio.wrap_future(start_on(self._client, work))
+
+    async def _register(self, damaged_step: int | None = None) -> Json:
+        async def register(client: AsyncClient) -> Json:
+            async with self._in_round:
+                worker = await client.register_worker(
+                    self.group,
+                    self.worker_id,
+                    rank=self.rank,
+                    world_size=self.world_size,
+                    project=self._project,
+                    ip=self._ip,
+                    port=self._port,
+                    heartbeat_timeout_s=self._heartbeat_timeout_s,
+                    session=self._next_session,
+                    previous_session=self._registration["session"] if self._registration else None,
+                    damaged_step=damaged_step,
+                )
+                self._registration, self._next_session, self._round = worker, new_key(), 0
+            if self._beating is not None:
+                self._beating.cancel()
+            self._beating = asyncio.create_task(self._beat(client, worker))
+            return dict(worker)
+
+        return await self._run(register)
+
+    async def _read(self, place: str | Path, committed: Json) -> LoadedBytes:
+        step, (file,) = committed["step"], committed["files"]
+        try:
+            data = await asyncio.to_thread(
+                read_verified, open_place(place), file["path"], file["sha256"]
+            )
+        except MissingFile:
+            raise MissingFile(
+                f"Group '{self.group}' has committed step {step}, but '{file['path']}' is not in this place. "
+                f"Load it from where it was saved, or start afresh after 'distroml workers rm {self.group}'."
+            ) from None
+        self._committed_path = file["path"]
+        return LoadedBytes(step, data)
+
+    async def _go_back(self, place: str | Path, group: Json, damage: StoreError) -> LoadedBytes:
+        """Have the group give up its newest checkpoint. The one before is read first, so a wrong ``place`` costs nothing."""
+        newest, previous = group["checkpoint"], group["previous_checkpoint"]
+        if previous is None or previous["world_size"] != newest["world_size"]:
+            raise damage
+        try:
+            loaded = await self._read(place, previous)
+        except _DAMAGE:
+            raise damage from None
+        await self._register(damaged_step=newest["step"])
+        what = "missing" if isinstance(damage, MissingFile) else "damaged"
+        news = f"'{newest['files'][0]['path']}' is {what}, so group '{self.group}' goes back to step {loaded.step}."
+        if self.world_size > 1:
+            raise WorkerLost(f"{news} Register again and resume from it.") from damage
+        warnings.warn(news, RuntimeWarning, stacklevel=3)
+        return loaded
 
     async def _describe(self, rank: int | None = None) -> Json:
         project = self._worker["project"]

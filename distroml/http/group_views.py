@@ -13,6 +13,7 @@ from distroml.worker_groups import (
     HEARTBEAT_TIMEOUT_S,
     MAX_STEP,
     MAX_WORLD_SIZE,
+    GroupCheckpoint,
     Rule,
     WorkerGroup,
     WorkerStatus,
@@ -21,6 +22,7 @@ from distroml.worker_groups import (
 Rank = Annotated[int, Meta(ge=0, lt=MAX_WORLD_SIZE)]
 WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORLD_SIZE)]
 Session = Annotated[str, Meta(min_length=1, max_length=64)]
+Step = Annotated[int, Meta(ge=0, le=MAX_STEP)]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
@@ -28,7 +30,8 @@ class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """A process asks for a rank.
 
     With a random `session` of its own choice the request can be repeated safely. A process that registers again
-    names its `previous_session`, and is refused if another has replaced it.
+    names its `previous_session`, and is refused if another has replaced it. If `damaged_step` is that of the newest
+    checkpoint, the group goes back to the one before, in a new generation.
     """
 
     worker_id: Label
@@ -39,6 +42,7 @@ class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_on
     heartbeat_timeout_s: Annotated[float, Meta(ge=1, le=3600)] = HEARTBEAT_TIMEOUT_S
     session: Session | None = None
     previous_session: Session | None = None
+    damaged_step: Step | None = None
 
 
 class WorkerRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -73,7 +77,7 @@ class AgreementRequest(BarrierRequest, frozen=True, kw_only=True):
 class RankFileRequest(WaitingRequest, frozen=True, kw_only=True):
     """A rank's part of a checkpoint is durable."""
 
-    step: Annotated[int, Meta(ge=0, le=MAX_STEP)]
+    step: Step
     path: Annotated[str, Meta(min_length=1, max_length=512)]
     sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     size_bytes: Natural
@@ -127,7 +131,7 @@ class RankFileView(Struct, frozen=True, kw_only=True):
 
 
 class GroupCheckpointView(Struct, frozen=True, kw_only=True):
-    """The newest checkpoint that all ranks have reported."""
+    """A checkpoint that all ranks have reported."""
 
     step: int
     world_size: int
@@ -161,6 +165,7 @@ class WorkerGroupView(WorkerGroupRow, frozen=True, kw_only=True):
     missing: list[int]
     workers: list[ExternalWorkerView]
     checkpoint: GroupCheckpointView | None
+    previous_checkpoint: GroupCheckpointView | None
 
 
 class DataShardPage(Struct, frozen=True, kw_only=True):
@@ -208,7 +213,8 @@ def group_view(group: WorkerGroup, only_rank: int | None) -> WorkerGroupView:
         waiting_at=waiting_at,
         missing=missing,
         workers=workers,
-        checkpoint=_checkpoint(group, only_rank),
+        checkpoint=_checkpoint(group.checkpoint, only_rank),
+        previous_checkpoint=_checkpoint(group.previous_checkpoint, only_rank),
     )
 
 
@@ -220,8 +226,10 @@ def _waiting(group: WorkerGroup) -> tuple[str | None, list[int]]:
     return "registration" if group.vacant else None, list(group.vacant)
 
 
-def _checkpoint(group: WorkerGroup, only_rank: int | None) -> GroupCheckpointView | None:
-    if (committed := group.checkpoint) is None:
+def _checkpoint(
+    committed: GroupCheckpoint | None, only_rank: int | None
+) -> GroupCheckpointView | None:
+    if committed is None:
         return None
     files = [
         RankFileView(rank=rank, **asdict(file))

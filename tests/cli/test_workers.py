@@ -39,6 +39,7 @@ async def test_two_shell_scripts_work_together(
         assert await workers(f"checkpoint weights --step 5 {other}") == "Step 5 is committed."
         files = json.loads(await workers("show g --json"))["checkpoint"]["files"]
         assert [one["sha256"] for one in files] == [hashlib.sha256(b"weights").hexdigest()] * 2
+        assert "no checkpoint before" in await workers("register g --rank 0 --damaged-step 5", 4)
 
         await workers(f"leave {other}")
         assert json.loads(await workers("heartbeat --json"))["lost"] == [1]

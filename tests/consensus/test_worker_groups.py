@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from distroml import levels
 from distroml.commands import Entry, Outcome
@@ -184,6 +185,17 @@ def test_a_checkpoint_has_the_files_of_one_generation(log: Log) -> None:
     log.do(report("0b", 2), report("0b", 2))
     assert {file.path for file in log.group.checkpoint.files.values()} == {"0b", "1b"}
     log.refuses(report("0b", 2, "b"), "conflict", "has committed step 2")
+
+
+def test_a_damaged_step_is_given_up_once_and_the_last_one_never(log: Log) -> None:
+    log.do(*(report(session, step) for step in (1, 2, 3) for session in ("0a", "1a")))
+    first, second = (replace(register(one), damaged_step=3) for one in ("0b", "1b"))
+    log.do(first, second)
+    assert log.group.checkpoint
+    assert (log.group.checkpoint.step, log.group.generation) == (2, 2)
+    log.refuses(replace(register("0c"), damaged_step=2), "conflict", "no checkpoint before")
+    log.do(report("0b", 3), report("1b", 3), first)
+    assert log.group.checkpoint.step == 3
 
 
 def test_a_group_in_use_is_not_removed(log: Log) -> None:

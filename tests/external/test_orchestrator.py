@@ -175,3 +175,46 @@ async def test_it_says_when_it_is_not_registered_or_closed(api: Api) -> None:
             await orch.barrier()
     with pytest.raises(Conflict, match="closed"):
         await orch.register_worker()
+
+
+def newest_of_last_rank(place: Path) -> Path:
+    return max(place.rglob("*.bin"))
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_bytes(b"?")])
+async def test_all_go_back_to_the_checkpoint_before_a_damaged_one(
+    launch: Launch, tmp_path: Path, damage: Callable[[Path], object]
+) -> None:
+    async def save(step: int) -> None:
+        await asyncio.gather(
+            *(one.save_checkpoint(tmp_path, bytes([step]), step=step, keep_last=2) for one in ranks)
+        )
+
+    ranks = await launch(0, 1)
+    for step in (1, 1, 2):  # a repeated call writes a second file, which is not the committed one
+        await save(step)
+    damage(newest_of_last_rank(tmp_path))
+
+    ranks = lucky, unlucky = await launch(0, 1)
+    with pytest.raises(StoreError, match=r"step 2, but .* is not in this place"):
+        await lucky.load_checkpoint(tmp_path / "elsewhere")
+    assert await lucky.load_checkpoint(tmp_path) == (2, b"\2")
+    with pytest.raises(WorkerLost, match="goes back to step 1"):
+        await unlucky.load_checkpoint(tmp_path)
+    with pytest.raises(WorkerLost, match="found step 2 damaged"):
+        await lucky.barrier()
+    for one in ranks:
+        await one.register_worker()
+        assert await one.load_checkpoint(tmp_path) == (1, b"\1")
+    await save(2)
+    assert await unlucky.load_checkpoint(tmp_path) == (2, b"\2")
+
+
+async def test_a_single_worker_goes_back_with_a_warning(launch: Launch, tmp_path: Path) -> None:
+    (orch,) = await launch(0, world_size=1)
+    for step in (1, 2):
+        await orch.save_checkpoint(tmp_path, bytes([step]), step=step)
+    newest_of_last_rank(tmp_path).write_bytes(b"?")
+    with pytest.warns(RuntimeWarning, match=r"is damaged.*goes back to step 1"):
+        assert await orch.load_checkpoint(tmp_path) == (1, b"\1")
+    await orch.save_checkpoint(tmp_path, b"other", step=2)

@@ -57,8 +57,13 @@ class WorkerGroupCalls(Calls):
         heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
         session: str | None = None,
         previous_session: str | None = None,
+        damaged_step: int | None = None,
     ) -> Json:
-        """Take a rank, and fence the process that held it. One that registers again names its previous session."""
+        """Take a rank, and fence the process that held it. One that registers again names its previous session.
+
+        Args:
+            damaged_step: of the newest checkpoint, if this rank cannot read it; all go back to the one before.
+        """
         return await self._as_worker(
             {"project": project, "group": group, "rank": rank, "session": session or new_key()},
             "register",
@@ -68,6 +73,7 @@ class WorkerGroupCalls(Calls):
             port=port,
             heartbeat_timeout_s=heartbeat_timeout_s,
             previous_session=previous_session,
+            damaged_step=damaged_step,
         )
 
     async def heartbeat(self, worker: Json) -> Json:

@@ -112,7 +112,7 @@ def report(group: WorkerGroup, command: ReportRankFile) -> WorkerGroup:
     saving = replace(saving, files={**saving.files, command.rank: command.file})
     if len(saving.files) < group.world_size:
         return replace(group, saving=saving)
-    return _progress(replace(group, saving=None, checkpoint=saving))
+    return _progress(replace(group, saving=None, checkpoint=saving, previous_checkpoint=committed))
 
 
 def _is_news(group: WorkerGroup, rank: int, arrived: Container[int]) -> bool:

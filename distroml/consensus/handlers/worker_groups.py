@@ -64,9 +64,14 @@ def _is_repeated(group: WorkerGroup, command: c.RegisterWorker) -> bool:
 def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
     """The group with a generation that a worker can join: one that has done nothing yet."""
     who = f"'{command.worker.worker_id}' (rank {command.rank})"
+    goes_back = group.checkpoint is not None and group.checkpoint.step == command.damaged_step
+    if goes_back:
+        group = _at_previous_checkpoint(group)
     if command.world_size != group.world_size:
         reason = f"{who} changed the world size from {group.world_size} to {command.world_size}"
         group = replace(group, world_size=command.world_size, workers={})
+    elif goes_back:  # others may have loaded it
+        reason = f"{who} found step {command.damaged_step} damaged"
     elif group.progressed:
         how = "registered again" if command.previous_session else "was restarted"
         reason = losses(group) or f"{who} {how}"
@@ -83,6 +88,16 @@ def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGrou
         last_round=None,
         revision=group.revision + 1,
     )
+
+
+def _at_previous_checkpoint(group: WorkerGroup) -> WorkerGroup:
+    if group.previous_checkpoint is None:
+        raise Refused(
+            "conflict",
+            f"Group '{group.name}' knows no checkpoint before its newest; "
+            f"start afresh after 'distroml workers rm {group.name}'.",
+        )
+    return replace(group, checkpoint=group.previous_checkpoint, previous_checkpoint=None)
 
 
 def _seat(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:

@@ -61,6 +61,7 @@ async def register(
         world_size=body.world_size,
         worker=worker,
         previous_session=body.previous_session,
+        damaged_step=body.damaged_step,
     )
     await _propose(call, command)
     group = _group(call, project)
