@@ -133,6 +133,10 @@ def _memory(node: Json) -> str:
 
 
 def _reason(row: Json) -> str:
+    age_s = row.get("heartbeat_age_s")
+    if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
+        # Without a majority nobody can change its status.
+        return f"not connected, last heard {age_s:.0f} s ago"
     unfit = row.get("unfit")  # older nodes do not report this
     return f"cannot start workers: {unfit}" if unfit else str(row["reason"])
 
