@@ -31,6 +31,7 @@ from distroml.runtime.checkpoint.shard_file import (
     size_of,
 )
 from distroml.runtime.control import messages as control
+from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history import records, segments
 from distroml.runtime.history.cursors import Position, parse_token
@@ -76,11 +77,11 @@ def to_worker(data: bytes) -> None:
 
 
 def from_forkserver(data: bytes) -> None:
-    _read_control(control.FromForkserver, data)
+    _read_control(FromForkserver, data)
 
 
 def spawn(data: bytes) -> None:
-    _read_control(control.Spawn, data)
+    _read_control(Spawn, data)
 
 
 def _frames(kind: type | UnionType) -> list[bytes]:
@@ -344,8 +345,8 @@ def worker_heartbeat(data: bytes) -> None:
 TARGETS: Final = (
     Target("from_worker", from_worker, lambda: _frames(control.FromWorker)),
     Target("to_worker", to_worker, lambda: _frames(control.ToWorker), 1),
-    Target("from_forkserver", from_forkserver, lambda: _frames(control.FromForkserver), 1),
-    Target("spawn", spawn, lambda: _frames(control.Spawn), 1),
+    Target("from_forkserver", from_forkserver, lambda: _frames(FromForkserver), 1),
+    Target("spawn", spawn, lambda: _frames(Spawn), 1),
     Target("manifest", manifest, _manifests, 4),
     Target("shard_header", shard_header, _shard_headers, 1),
     Target("shard_header_body", shard_header_body, lambda: [h[8:] for h in _shard_headers()], 2),

@@ -12,7 +12,8 @@ from distroml.host.limits import ChildGroups
 from distroml.projects import Project
 from distroml.reports import ProgramEnd, ShardFact, WorkerFact
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.local_worker import LocalWorker, Misbehaved
+from distroml.runtime.agent.local_worker import LocalWorker
+from distroml.runtime.agent.worker_facts import Misbehaved
 from distroml.runtime.agent.worker_limits import WorkerLimits, limits_of
 from distroml.runtime.agent.worker_server import WorkerLink
 from distroml.runtime.checkpoint.shard_file import SHARD_FILE

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
 from distroml.reports import WorkerPhase
-from distroml.runtime.agent.local_worker import LocalWorker, failure_of
+from distroml.runtime.agent.local_worker import LocalWorker
 from distroml.runtime.agent.process_state import is_stopped
 from distroml.runtime.agent.roster import Roster
 from distroml.runtime.agent.spawner import WorkerId
+from distroml.runtime.agent.worker_facts import failure_of
 from distroml.runtime.agent.worker_output import WorkerOutput
 from distroml.runtime.control.error_text import summary_of
 from distroml.runtime.control.messages import PULSE_S

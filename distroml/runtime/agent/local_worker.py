@@ -1,7 +1,6 @@
 """One worker process of this node: what is known of it, from its spawn to the last line of its log.
 
-Takes the worker's messages into its ``WorkerFact`` and bounds what a worker (the user's code runs in it) can put
-there; the supervisor decides what follows.
+Takes the worker's messages into its ``WorkerFact``, as ``worker_facts`` says; the supervisor decides what follows.
 """
 
 from __future__ import annotations
@@ -11,34 +10,22 @@ from pathlib import Path
 
 import msgspec
 
-from distroml.model import Checkpoint, FailureKind
-from distroml.reports import Former, Marks, WorkerFact, WorkerFailure, WorkerOutcome, WorkerPhase
+from distroml.model import Checkpoint
+from distroml.reports import Former, WorkerFact, WorkerPhase
+from distroml.runtime.agent import worker_facts
 from distroml.runtime.agent.assignment import Process
-from distroml.runtime.agent.key_exchange import generation_of, in_parts
+from distroml.runtime.agent.key_exchange import in_parts
 from distroml.runtime.agent.log_tail import LogTail
 from distroml.runtime.agent.worker_server import WorkerLink
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
-    MAX_METRIC_NAME_CHARS,
-    MAX_METRIC_NAMES,
     FromWorker,
     Join,
 )
 
-MAX_SHARDS = 64
-"""Durable shards that a fact carries, the newest ones; the coordinator needs those of a few steps at most."""
-MAX_ABANDONED = 4
-"""Abandoned checkpoint steps that a fact carries."""
-MAX_REASON_CHARS = 400
 KEPT_RANKS = 4
 """Generations whose rank is remembered: a worker's last metrics of one may come late."""
-MAX_RENDEZVOUS_BYTES = 1024 * 1024
-"""Keys and values that one rank may publish; Gloo's take 8 bytes per other rank."""
-
-
-class Misbehaved(Exception):
-    """A worker sent what no correct one does."""
 
 
 class LocalWorker:
@@ -187,7 +174,7 @@ class LocalWorker:
         Raises:
             Misbehaved: the message exceeds a limit.
         """
-        generation = generation_in(message)
+        generation = worker_facts.generation_in(message)
         former = self.fact.former
         if former is not None and generation == former.generation:
             return self._on_late_shard(former, message)
@@ -202,18 +189,13 @@ class LocalWorker:
             case control.Parked():
                 return self._on_parked(message)
             case control.Rendezvous(key=key, value=value):
-                keys = {**self.fact.rendezvous, key: value}
-                if sum(len(k) + len(v) for k, v in keys.items()) > MAX_RENDEZVOUS_BYTES:
-                    raise Misbehaved(
-                        f"its rendezvous keys take more than {MAX_RENDEZVOUS_BYTES} bytes"
-                    )
-                self.update(rendezvous=keys)
+                self.fact = worker_facts.with_key(self.fact, key, value)
             case control.ShardDurable() | control.ShardAbandoned():
-                self.update(**_saved(self.fact, message))
+                self.update(**worker_facts.saved(self.fact, message))
             case control.Failed(failure=failure, step=step):
                 self.update(phase=WorkerPhase.FAILED, failure=failure, step=step)
             case control.Finished(outcome=outcome):
-                bounded = _bounded(outcome)
+                bounded = worker_facts.bounded(outcome)
                 self.update(phase=WorkerPhase.FINISHED, outcome=bounded, step=outcome.step)
             case control.Hello() | control.Arrive() | control.NeedCheckpoint():
                 return False
@@ -226,7 +208,7 @@ class LocalWorker:
         if not isinstance(message, control.ShardDurable | control.ShardAbandoned):
             self.stale_frames += 1
             return False
-        self.update(former=msgspec.structs.replace(former, **_saved(former, message)))
+        self.update(former=msgspec.structs.replace(former, **worker_facts.saved(former, message)))
         return True
 
     def begin_copying(self, step: int) -> None:
@@ -244,7 +226,7 @@ class LocalWorker:
         self.update(copying=tuple(left))
         former = fact.former
         if message.generation == fact.generation:
-            self.update(**_saved(fact, message))
+            self.update(**worker_facts.saved(fact, message))
         elif former is not None and message.generation == former.generation:
             self._on_late_shard(former, message)
         else:
@@ -254,26 +236,8 @@ class LocalWorker:
         fact = self.fact
         if fact.phase is WorkerPhase.PARKED:
             return False  # only a heartbeat that repeats its last position
-        entered = message.phase is not fact.phase
-        at_work = message.phase is WorkerPhase.TRAINING
-        stepped = message.step != fact.step or (entered and at_work)
-        self.update(
-            phase=message.phase,
-            step=message.step,
-            epoch=message.epoch,
-            total_steps=message.total_steps or fact.total_steps,
-            # A script's ranks meet when they please.
-            rendezvous={} if at_work and message.program_pid is None else fact.rendezvous,
-            marks=message.marks or fact.marks,
-            timing=message.timing or fact.timing,
-            waiting_s=message.waiting_s,
-            evaluating=message.evaluating,
-            program_pid=message.program_pid,
-            signs_of_life=message.signs_of_life,
-            standby=message.standby,
-            step_at=host_time() if stepped else fact.step_at,
-        )
-        return entered or message.marks is not None
+        self.fact = worker_facts.progressed(fact, message)
+        return message.phase is not fact.phase or message.marks is not None
 
     def _on_parked(self, message: control.Parked) -> bool:
         fact = self.fact
@@ -284,7 +248,7 @@ class LocalWorker:
                 phase=WorkerPhase.PARKED,
                 step=step,
                 parked_at=message.at,
-                parked_reason=message.reason[:MAX_REASON_CHARS],
+                parked_reason=message.reason[: worker_facts.MAX_REASON_CHARS],
                 bereft=message.bereft,
                 program_end=message.program_end,
                 rendezvous={},
@@ -303,23 +267,7 @@ class LocalWorker:
         self._ranks[join.generation] = join.rank
         while len(self._ranks) > KEPT_RANKS:
             del self._ranks[next(iter(self._ranks))]
-        self.update(
-            generation=join.generation,
-            rank=join.rank,
-            former=self.fact.former_of(self._leaving),
-            phase=WorkerPhase.CONNECTING,
-            marks=Marks(left_at=self.fact.parked_at),
-            timing=None,
-            parked_at=None,
-            parked_reason="",
-            bereft=False,
-            program_pid=None,
-            program_end=None,
-            shards=(),
-            abandoned=(),
-            rendezvous={},
-            waiting_s=0.0,
-        )
+        self.fact = worker_facts.joined(self.fact, join, self._leaving)
 
     # --- what it is told ---
 
@@ -417,7 +365,7 @@ class LocalWorker:
         fact = self.fact
         failure = fact.failure
         if failure is None and fact.outcome is None and self.excuse:
-            failure = failure_of(self.excuse)
+            failure = worker_facts.failure_of(self.excuse)
         phase = WorkerPhase.EXITED
         if fact.outcome is not None:
             phase = WorkerPhase.FINISHED
@@ -432,47 +380,3 @@ class LocalWorker:
             last_lines=self.tail.last_lines,
             rendezvous={},
         )
-
-
-def generation_in(message: FromWorker) -> int | None:
-    """The generation that a message is about; None for one that is taken whatever it says.
-
-    Raises:
-        Misbehaved: a rendezvous key names no generation.
-    """
-    match message:
-        case control.Rendezvous(key=key):
-            generation = generation_of(key)
-            if generation is None:
-                raise Misbehaved(f"its rendezvous key '{key[:80]}' names no generation")
-            return generation
-        case control.Hello() | control.Parked() | control.Failed() | control.NeedCheckpoint():
-            return None
-        case control.NeedCode() | control.NeedFolder() | control.KeepFolder():
-            return None
-    return message.generation
-
-
-def _saved(
-    before: WorkerFact | Former, message: control.ShardDurable | control.ShardAbandoned
-) -> dict[str, object]:
-    """Add one to the shards or the abandoned steps, dropping the oldest beyond the limit."""
-    if isinstance(message, control.ShardDurable):
-        return {"shards": (*before.shards, message.shard)[-MAX_SHARDS:]}
-    told = (message.step, message.reason[:MAX_REASON_CHARS])
-    return {"abandoned": (*before.abandoned, told)[-MAX_ABANDONED:]}
-
-
-def failure_of(error: str) -> WorkerFailure:
-    """An error that the agent reports on behalf of a worker."""
-    return WorkerFailure(kind=FailureKind.ERROR, error=error, traceback="", at=host_time())
-
-
-def _bounded(outcome: WorkerOutcome) -> WorkerOutcome:
-    """Bound the outcome's size: it enters the log, and its metrics come from the user's code."""
-    metrics = {
-        name[:MAX_METRIC_NAME_CHARS]: outcome.metrics[name]
-        for name in sorted(outcome.metrics)[:MAX_METRIC_NAMES]
-    }
-    why = outcome.ended_early[:MAX_REASON_CHARS]
-    return msgspec.structs.replace(outcome, metrics=metrics, ended_early=why)

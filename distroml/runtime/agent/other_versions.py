@@ -15,7 +15,8 @@ import signal
 from pathlib import Path
 
 from distroml.host.users import peer_of
-from distroml.runtime.control.messages import Close, encode_frame
+from distroml.runtime.control.forkserver_messages import Close
+from distroml.runtime.control.messages import encode_frame
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, forkserver_name
 
 END_TIMEOUT_S = 2.0

@@ -14,9 +14,10 @@ from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, worker_plan
 from distroml.runtime.agent.local_worker import LocalWorker
 from distroml.runtime.agent.spawner import WorkerId
+from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.masking import Mask
-from distroml.runtime.control.messages import Hello, Join, Running, WorkerPlan
+from distroml.runtime.control.messages import Hello, Join, WorkerPlan
 from distroml.runtime.environments.secrets import all_values, look_up_for
 
 WORKERS_PER_INCARNATION = 1_000_000

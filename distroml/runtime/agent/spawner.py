@@ -24,10 +24,7 @@ import msgspec
 from distroml.host import open_files
 from distroml.levels import FIRST, NEWEST, as_of, beyond, sparing
 from distroml.runtime.agent.other_versions import end_other_versions
-from distroml.runtime.control.framing import BadFrame, read_messages
-from distroml.runtime.control.host_clock import clock_environment
-from distroml.runtime.control.messages import (
-    AGENT_GRACE_S,
+from distroml.runtime.control.forkserver_messages import (
     Close,
     Exited,
     FromForkserver,
@@ -37,9 +34,10 @@ from distroml.runtime.control.messages import (
     Spawned,
     SpawnFailed,
     Unfit,
-    WorkerPlan,
-    encode_frame,
 )
+from distroml.runtime.control.framing import BadFrame, read_messages
+from distroml.runtime.control.host_clock import clock_environment
+from distroml.runtime.control.messages import AGENT_GRACE_S, WorkerPlan, encode_frame
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.coordinator.evidence import signal_name
 from distroml.runtime.environments.secrets import without_secrets

@@ -20,20 +20,22 @@ from pathlib import Path
 import msgspec
 
 from distroml.consensus.state import ClusterState
-from distroml.errors import InvalidSpec
 from distroml.model import CheckpointStatus, Job
 from distroml.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, duties, next_join
 from distroml.runtime.agent.confinement import Confinement
-from distroml.runtime.agent.exits import Exits, kill_group
+from distroml.runtime.agent.exits import Exits
 from distroml.runtime.agent.key_exchange import KeyExchange, have_joined
-from distroml.runtime.agent.local_worker import LocalWorker, Misbehaved
+from distroml.runtime.agent.local_worker import LocalWorker
 from distroml.runtime.agent.roster import Roster
 from distroml.runtime.agent.spawner import Spawner, SpawnEvents, WorkerId
+from distroml.runtime.agent.starts import Starts
+from distroml.runtime.agent.worker_facts import Misbehaved
 from distroml.runtime.agent.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.worker_server import WorkerLink, WorkerServer, socket_path
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
+from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
 from distroml.runtime.folder.service import FolderService
@@ -115,13 +117,21 @@ class Supervisor:
             replace_spawner=lambda why: self._spawner.replace(why),
             monotonic=monotonic,
         )
+        self._starts = Starts(
+            self._roster,
+            self._confinement,
+            self._exits,
+            started=self._look_again,
+            changed=changed,
+            monotonic=monotonic,
+        )
         self._spawner = (spawner or partial(Spawner, sandboxes=sandboxes))(
             settings.data_dir / "forkserver.log",
             SpawnEvents(
                 ready=self._look_again,
                 running=self._on_running,
-                spawned=self._on_spawned,
-                failed=self._on_spawn_failed,
+                spawned=self._starts.spawned,
+                failed=self._starts.failed,
                 exited=self._on_exited,
                 lost=self._exits.all_gone,
             ),
@@ -306,24 +316,7 @@ class Supervisor:
             self._changed()
 
     def _spawn(self, job: Job, join: Join | None) -> None:
-        if not self._spawner.ready_for(job.spec):
-            return
-        plan, local = self._roster.spawned(job, join, self._monotonic())
-        path = Path(plan.log_path)
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            # A restored data directory may hold an old log of this name, whose lines must not be
-            # reported again.
-            path.unlink(missing_ok=True)
-            plan = self._confinement.prepare(plan, self._state.project(job.project))
-            local.uid = plan.sandbox.user.uid if plan.sandbox else None
-            self._spawner.spawn(plan)
-        except (OSError, ValueError, InvalidSpec) as error:
-            if join is None:  # the end of a spare would have the next one spawned at once
-                del self._workers[plan.run_id, plan.worker]
-                return
-            self._exits.not_started(local, error)
-        self._changed()
+        self._starts.spawn(self._spawner, job, self._state.project(job.project), join)
 
     # --- what the forkserver tells ---
 
@@ -332,27 +325,10 @@ class Supervisor:
         self.converge(self._state)
         self._changed()
 
-    def _on_running(self, told: control.Running) -> None:
+    def _on_running(self, told: Running) -> None:
         """A worker that an earlier agent spawned; it will connect by itself."""
         local = self._roster.taken_over(told, self._monotonic())
         local.patience_ends_s = self._monotonic() + ADOPT_TIMEOUT_S
-
-    def _on_spawned(self, worker: WorkerId, pid: int) -> None:
-        local = self._workers.get(worker)
-        if local is None or not local.alive:
-            kill_group(pid)
-            return
-        self._roster.runs_as(worker, pid)
-        try:
-            self._confinement.limits.enforce(worker[1], pid)
-        except OSError as error:
-            self._exits.give_up(local, f"its limits cannot be applied: {error}")
-        self._look_again()
-
-    def _on_spawn_failed(self, worker: WorkerId, reason: str) -> None:
-        local = self._workers.get(worker)
-        if local is not None and local.alive:
-            self._exits.not_started(local, reason)
 
     def _on_exited(self, pid: int, status: int) -> None:
         local = self._roster.ended(pid)

@@ -17,11 +17,9 @@ import msgspec
 from distroml.host import limits, sandbox
 from distroml.runtime.control import console
 from distroml.runtime.control.error_text import printed
+from distroml.runtime.control.forkserver_messages import Spawn
 from distroml.runtime.control.masking import OWN_SECRETS
-from distroml.runtime.control.messages import (
-    Spawn,
-    WorkerPlan,
-)
+from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.worker import program
 
 PR_SET_PDEATHSIG = 1

@@ -27,12 +27,9 @@ from typing import NoReturn
 from distroml import levels
 from distroml.host import open_files
 from distroml.runtime.checkpoint.stores.opening import preload as preload_store
-from distroml.runtime.control.last_words import LastWords
-from distroml.runtime.control.messages import (
-    AGENT_GRACE_S,
+from distroml.runtime.control.forkserver_messages import (
     Close,
     Exited,
-    FrameReader,
     FromForkserver,
     Ready,
     Running,
@@ -40,8 +37,9 @@ from distroml.runtime.control.messages import (
     Spawned,
     SpawnFailed,
     Unfit,
-    encode_frame,
 )
+from distroml.runtime.control.last_words import LastWords
+from distroml.runtime.control.messages import AGENT_GRACE_S, FrameReader, encode_frame
 from distroml.runtime.worker.forked import become_worker
 from distroml.runtime.worker.preloading import preload, why_unfit
 

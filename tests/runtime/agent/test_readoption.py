@@ -17,16 +17,8 @@ from distroml.reports import WorkerPhase
 from distroml.runtime.agent import other_versions
 from distroml.runtime.agent import supervisor as module
 from distroml.runtime.agent.spawner import Spawner, SpawnEvents
-from distroml.runtime.control.messages import (
-    Close,
-    Hello,
-    Join,
-    Progress,
-    Ready,
-    Running,
-    WorkerPlan,
-    encode_frame,
-)
+from distroml.runtime.control.forkserver_messages import Close, Ready, Running
+from distroml.runtime.control.messages import Hello, Join, Progress, WorkerPlan, encode_frame
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name
 from distroml.spec import JobSpec
 from tests.builders import form, members, node, submit

@@ -23,8 +23,8 @@ from distroml.reports import (
     WorkerPhase,
 )
 from distroml.runtime.agent import exits, worker_server
-from distroml.runtime.agent.local_worker import MAX_ABANDONED, MAX_RENDEZVOUS_BYTES, MAX_SHARDS
 from distroml.runtime.agent.log_tail import log_path
+from distroml.runtime.agent.worker_facts import MAX_ABANDONED, MAX_RENDEZVOUS_BYTES, MAX_SHARDS
 from distroml.runtime.control.barrier import Barrier, RunGeneration
 from distroml.runtime.control.messages import (
     Arrive,

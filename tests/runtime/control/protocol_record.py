@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from distroml.runtime.control import messages
+from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.spec import JobSpec
 
@@ -42,7 +43,7 @@ _BEGINS = {tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENCODING
 
 def present() -> dict[str, Any]:
     """What is to be recorded now."""
-    wires = (messages.FromWorker, messages.ToWorker, messages.Spawn, messages.FromForkserver)
+    wires = (messages.FromWorker, messages.ToWorker, Spawn, FromForkserver)
     kinds = {kind.__name__: kind for wire in wires for kind in _kinds_in(wire, set())}
     return {
         "protocol": WORKER_PROTOCOL,

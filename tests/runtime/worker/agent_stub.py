@@ -20,14 +20,20 @@ from distroml.model import Checkpoint
 from distroml.reports import Marks, ShardFact, WorkerFailure, WorkerOutcome, WorkerPhase
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
 from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.control.forkserver_messages import (
+    Exited,
+    FromForkserver,
+    Ready,
+    Spawn,
+    Spawned,
+    SpawnFailed,
+)
 from distroml.runtime.control.messages import (
     Abort,
     CheckpointHere,
-    Exited,
     Failed,
     Finished,
     FrameReader,
-    FromForkserver,
     FromWorker,
     Hello,
     Join,
@@ -35,14 +41,10 @@ from distroml.runtime.control.messages import (
     NeedCheckpoint,
     Parked,
     Progress,
-    Ready,
     Rendezvous,
     RendezvousKeys,
     ShardAbandoned,
     ShardDurable,
-    Spawn,
-    Spawned,
-    SpawnFailed,
     Stop,
     ToWorker,
     Vacate,
