@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+from distroml.config.settings import NodeSettings
 from distroml.consensus.state import ClusterState
 from distroml.model import Node
 from distroml.node.parts import Parts
@@ -14,12 +15,17 @@ from distroml.node.services import NodeServices
 def services(proposer: Any, state: ClusterState) -> NodeServices:
     parts = SimpleNamespace(
         proposer=proposer,
-        replica=SimpleNamespace(state=state, recent_events=lambda: ()),
+        replica=SimpleNamespace(
+            state=state, recent_events=lambda: (), listen=lambda listener: None
+        ),
         history=SimpleNamespace(jobs=list, listen=lambda listener: None),
         replicator=SimpleNamespace(caught_up=None),
         files=None,
         blobs=SimpleNamespace(disk=None),
-        config=SimpleNamespace(name="a", allowed_hosts=()),
+        config=SimpleNamespace(
+            name="a", allowed_hosts=(), settings=NodeSettings(), certificate=None, oidc=None
+        ),
+        heartbeats=SimpleNamespace(take=None),
         incarnation=1,
     )
     return NodeServices(cast(Parts, parts))
