@@ -37,7 +37,7 @@ def create(
     Args:
         name: who or what uses it; jobs and the audit trail show this.
         role: what it may do.
-        project: where it has the role; may be repeated. PROJECT=ROLE gives another role there.
+        project: where it has the role; may be repeated. PROJECT=ROLE or PROJECT:ROLE gives another role there.
         all_projects: it has the role in all projects, also later ones.
         expires: how long it lasts, such as 12h or 90d; default: as long as you may grant.
     """
@@ -55,7 +55,7 @@ def create(
 def _roles(role: Role, projects: tuple[str, ...], all_projects: bool) -> dict[str, str]:
     roles: dict[str, str] = {ALL_PROJECTS: role} if all_projects else {}
     for text in (part for given in projects for part in given.split(",")):
-        name, has_own, own = (part.strip() for part in text.partition("="))
+        name, has_own, own = (part.strip() for part in text.replace(":", "=").partition("="))
         if not name or (has_own and own not in tuple(Role)):
             raise InvalidRequest(
                 f"--project '{text}' must be PROJECT or PROJECT=ROLE; the roles are {', '.join(Role)}."

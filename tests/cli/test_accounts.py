@@ -41,7 +41,9 @@ async def test_the_life_of_a_token(admin: Admin) -> None:
 
 
 async def test_revoking_never_guesses_and_never_echoes_a_token(admin: Admin) -> None:
-    one, other = [(await admin("token create ci --project default")).out.strip() for _ in range(2)]
+    one, other = [
+        (await admin("token create ci --project default:read")).out.strip() for _ in range(2)
+    ]
     assert id_of(other) in (await admin("token revoke ci")).err
     whole = await admin(f"token revoke {one}")
     assert whole.code == 2
