@@ -30,8 +30,9 @@ MAX_KEYS: Final = 2
 """The key in use and, while it is being replaced, one more that is accepted."""
 MAX_FILE_BYTES: Final = 64 * 1024
 """Size limit of a key or PEM file; anything larger must be the wrong file."""
+KEY_HEADING: Final = "# DistroML cluster key"
 _TOO_OPEN: Final = stat.S_IRWXO | stat.S_IWGRP
-_SCHEME: Final = "distroml://"
+URI_SCHEME: Final = "distroml://"
 
 
 class ClusterKeys:
@@ -61,7 +62,7 @@ def key_id(key: bytes) -> str:
 def new_key() -> str:
     """The text of a new key file."""
     return (
-        "# DistroML cluster key: the same file on every node, readable by its owner only.\n"
+        f"{KEY_HEADING}: the same file on every node, readable by its owner only.\n"
         f"{secrets.token_hex(KEY_BYTES)}\n"
     )
 
@@ -179,7 +180,7 @@ def _read(path: Path, what: str, field: str | None, max_bytes: int) -> tuple[byt
 
 def cluster_uri(cluster_id: str) -> str:
     """The URI in the certificate of a cluster's CA."""
-    return _SCHEME + quote(cluster_id, safe="")
+    return URI_SCHEME + quote(cluster_id, safe="")
 
 
 def node_uri(cluster_id: str, name: str) -> str:
@@ -192,9 +193,9 @@ def node_uri(cluster_id: str, name: str) -> str:
 
 def read_uri(uri: str) -> tuple[str, str | None] | None:
     """(cluster id, node name) of a URI made by the functions above; the name is None for a CA's."""
-    if not uri.startswith(_SCHEME):
+    if not uri.startswith(URI_SCHEME):
         return None
-    cluster, *rest = uri.removeprefix(_SCHEME).split("/")
+    cluster, *rest = uri.removeprefix(URI_SCHEME).split("/")
     if not rest:
         return unquote(cluster), None
     if len(rest) == 2 and rest[0] == "node":

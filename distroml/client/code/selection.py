@@ -1,5 +1,4 @@
-"""Which files of a directory are shipped with a job, and why the others do not. No file's contents
-are read here."""
+"""Which files of a directory are shipped with a job, and why the others are not."""
 
 from __future__ import annotations
 
@@ -9,6 +8,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from distroml.client.code.credentials import MAX_CREDENTIAL_BYTES, is_credential
 from distroml.client.code.ignoring import (
     IGNORE_FILE,
     Ignored,
@@ -48,6 +48,7 @@ class Reason(StrEnum):
     STATE = "state of an earlier run, from which this one would resume"
     NODE = "data of a node"
     LOGIN = "your saved tokens"
+    CREDENTIAL = "token or key of a cluster"
     BROKEN_LINK = "link that leads nowhere or in a circle"
     SPECIAL = "socket, pipe or device"
 
@@ -192,10 +193,16 @@ class _Walk:
     def _file(self, path: str, status: os.stat_result) -> None:
         if self._logins and os.path.samestat(status, self._logins):
             self.found.left_out[path] = Reason.LOGIN
-        elif stat.S_ISREG(status.st_mode):
+        elif not stat.S_ISREG(status.st_mode):
+            self.found.left_out[path] = Reason.SPECIAL
+        elif status.st_size <= MAX_CREDENTIAL_BYTES and self._is_stray_credential(path):
+            self.found.left_out[path] = Reason.CREDENTIAL
+        else:
             executable = bool(status.st_mode & stat.S_IXUSR)
             self.found.files.append(
                 Entry(path=path, size_bytes=status.st_size, executable=executable)
             )
-        else:
-            self.found.left_out[path] = Reason.SPECIAL
+
+    def _is_stray_credential(self, path: str) -> bool:
+        asked_for = self._patterns is not None and self._patterns.ignores(path) is False
+        return not asked_for and is_credential(self._root / path)

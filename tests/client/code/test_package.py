@@ -12,6 +12,9 @@ from distroml import trees
 from distroml.client.code.package import pack
 from distroml.client.code.selection import Reason
 from distroml.errors import InvalidSpec
+from distroml.security.certificates import make_authority, make_node
+from distroml.security.credentials import new_key
+from distroml.tokens import new_token
 from tests.client.projects import write
 
 
@@ -157,3 +160,13 @@ def test_neither_secrets_nor_an_earlier_state_go_from_an_ignored_directory(tmp_p
     files = ("scratch/.env", "scratch/train.py", "scratch/elastic-state.safetensors")
     write(tmp_path, *files, texts={".gitignore": ".env\nscratch/\n"})
     assert shipped(tmp_path / "scratch") == {"train.py"}
+
+
+def test_tokens_and_keys_of_a_cluster_go_only_on_request(root: Path) -> None:
+    make_authority(root / "pki", cluster="lab", days=1, force=False)
+    make_node(root / "pki", "a", hosts=(), days=1, force=False)
+    write(root, "answers.key", texts={"admin-token": f"{new_token()}\n", "links": new_key()})
+    (root / "token.txt").write_text(f"{new_token()}\r\n", encoding="utf-16")
+    assert shipped(root) == {"answers.key", "pki/a.crt", "pki/ca.crt"}
+    assert set(pack(root).left_out.values()) == {Reason.CREDENTIAL}
+    assert "token.txt" in shipped(write(root, texts={".distromlignore": "!token.txt\n"}))
