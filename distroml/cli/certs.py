@@ -62,7 +62,8 @@ def node(
     Args:
         name: the node's name, as in --peers.
         dir: the directory with ca.crt and ca.key.
-        host: name or address at which clients reach the node's API; may be given several times.
+        host: name or address at which clients reach the node's API; may be given several times. Default: those of the
+            certificate that --force replaces, else localhost.
         days: how long the certificate is valid (never longer than the authority).
         force: replace an existing certificate and key of this node.
     """
@@ -72,7 +73,8 @@ def node(
         ctx.json,
         made,
         what,
-        "Give both to this node only, as --tls-cert and --tls-key; with --https its API uses them too",
+        "Give both to this node only, as --tls-cert and --tls-key.\n"
+        f"With --https, clients can reach it as {', '.join(said.hosts)} (see --host)",
     )
     return 0
 

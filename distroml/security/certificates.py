@@ -99,7 +99,8 @@ def make_node(
     """A certificate and key for node ``name``, signed by the CA in ``directory``.
 
     Args:
-        hosts: names and addresses at which clients reach the node's API; none: only this machine.
+        hosts: names and addresses at which clients reach the node's API; none: those of the certificate
+            that is replaced, else only this machine.
 
     Raises:
         ConfigError: as for ``make_authority``, or the CA in ``directory`` cannot be used.
@@ -112,7 +113,7 @@ def make_node(
     made = Made(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
     authority, authority_key, cluster = _load_authority(directory)
     _check_absent(made, force)
-    names = [_host(host) for host in hosts or LOCAL_HOSTS]
+    names = [_host(host) for host in hosts or _hosts_in(made.certificate) or LOCAL_HOSTS]
     if len(names) > MAX_HOSTS:
         raise ConfigError(f"--host is given {len(names)} times; at most {MAX_HOSTS} fit.")
     key = ec.generate_private_key(ec.SECP256R1())
@@ -131,6 +132,15 @@ def make_node(
     certificate = _sign(builder, authority_key, authority_key.public_key())
     _write_pair(made, certificate, key, force)
     return made, _describe(certificate)
+
+
+def _hosts_in(certificate: Path) -> Sequence[str]:
+    """A running node takes a renewed certificate at once: without these, it would lose its clients."""
+    try:
+        pem = recoded(read_public(certificate, what="certificate", field="dir"))
+        return describe(pem, certificate).hosts
+    except ConfigError:
+        return ()
 
 
 def describe(pem: bytes, where: Path) -> Description:

@@ -200,3 +200,12 @@ def test_it_is_there_as_a_program(tmp_path: Path) -> None:
     result = finish(program("certs", "key", "--out", tmp_path / "key"))
     assert (result.code, result.err) == (0, "")
     assert finish(program("certs")).code == 0
+
+
+def test_a_renewed_certificate_keeps_its_hosts_unless_others_are_named(cli: Cli, pki: Path) -> None:
+    renew = ("certs", "node", "a", "--dir", pki, "--force")
+    assert "as localhost, 127.0.0.1, ::1 " in cli(*renew).out
+    assert "as gpu-a, 10.0.0.1 " in cli(*renew, "--host", "gpu-a", "--host", "10.0.0.1").out
+    assert "as gpu-a, 10.0.0.1 " in cli(*renew).out
+    (pki / "a.crt").write_text("damaged")
+    assert "as localhost" in cli(*renew).out
