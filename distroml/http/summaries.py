@@ -30,7 +30,8 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     total_steps: int | None
     progress: Annotated[float | None, Meta(description="0 to 1; null while the total is unknown")]
     steps_per_s: Annotated[
-        float | None, Meta(description="its present pace, or its mean once it has ended")
+        float | None,
+        Meta(description="its present pace, or its mean once it has ended; null if unknown"),
     ]
     eta_s: Annotated[float | None, Meta(description="null unless it trains towards a known total")]
     elapsed_s: Annotated[float | None, Meta(description="how long it has run, without pauses")]
@@ -107,6 +108,8 @@ def _steps_per_s(job: Job, view: JobView, now: float) -> float | None:
         return None
     elif measured_s:
         steps, took_s = 1, max(measured_s)
+    elif job.spec.script is not None and job.generation.number > 1:
+        return None  # only the script knows at which step it went on
     else:
         steps = view.step - job.generation.resume_step
         took_s = _between_s(job.generation.running_at, now)

@@ -6,8 +6,12 @@ import math
 from typing import Any
 
 import pytest
+from msgspec import convert
+from msgspec.structs import replace
 
 from distroml.http import messages
+from distroml.http.summaries import summary_of
+from distroml.http.views import JobView
 from tests.http.node import Api, log_line, metric
 from tests.http.runs import add, ended
 
@@ -55,6 +59,18 @@ async def test_a_summary_follows_a_job(api: Api) -> None:
     running = (await api.get(f"/jobs/{job_id}/summary")).json
     assert (running["step"], running["progress"], running["loss"]) == (25, 0.25, 0.7)
     assert running["eta_s"] is not None
+
+
+async def test_steps_before_a_restart_do_not_raise_the_rate_of_a_script(api: Api) -> None:
+    job_id = api.node.submit(script="python train.py")
+    api.node.run(job_id)
+    api.node.report(job_id, step=1000)
+    job = api.node.job(job_id)
+    view = convert((await api.get(f"/jobs/{job_id}")).json, JobView)
+    assert job.generation is not None
+    for number, rate in ((1, 100), (2, None)):
+        generation = replace(job.generation, number=number, running_at=50.0)
+        assert summary_of(replace(job, generation=generation), view, 60.0).steps_per_s == rate
 
 
 async def test_summaries_of_ended_jobs_come_in_pages(api: Api) -> None:
