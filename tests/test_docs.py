@@ -79,7 +79,8 @@ def test_the_overview_of_the_architecture_has_every_folder_and_no_other() -> Non
 def test_flags_of_the_node_named_in_the_readme_exist() -> None:
     known = {word.strip("[],()") for word in build_parser().format_help().split()}
     of_submit = {"--code", "--follow", "--lr", "--workers"}
-    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_submit:
+    of_teams = {"--ca-file", "--expires", "--project", "--storage"}
+    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_submit - of_teams:
         assert flag in known, flag
 
 
