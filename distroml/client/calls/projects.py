@@ -22,7 +22,7 @@ class ProjectCalls(Calls):
         return await self._transport.call("GET", _path(name))
 
     async def create_project(
-        self, name: str, *, key: str | None = None, **settings: object
+        self, /, name: str, *, key: str | None = None, **settings: object
     ) -> Json:
         """Make a project.
 
@@ -33,7 +33,7 @@ class ProjectCalls(Calls):
         return await self._transport.call("POST", "/api/projects", body=body, key=key or new_key())
 
     async def change_project(
-        self, name: str, *, key: str | None = None, **settings: object
+        self, /, name: str, *, key: str | None = None, **settings: object
     ) -> Json:
         """Change these settings and no others; None lifts a limit."""
         body = msgspec.json.encode(settings)
