@@ -13,12 +13,12 @@ import time
 from aiohttp import hdrs, web
 
 from distroml.http import openapi, problems
-from distroml.http.admission import Admission
-from distroml.http.connections import Request, Server
-from distroml.http.router import Router
 from distroml.http.routes.served import ROUTES
+from distroml.http.server.admission import Admission
+from distroml.http.server.connections import Request, Server
+from distroml.http.server.router import Router
+from distroml.http.server.tls import TlsListener
 from distroml.http.services import Services
-from distroml.http.tls import TlsListener
 
 UNKNOWN_ROUTE = "none"
 """Label of requests that match no route; their paths are not bounded."""

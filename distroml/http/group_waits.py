@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from distroml.consensus.replica import Replica
 from distroml.http.limits import HttpSettings
-from distroml.http.throttling import Gate
+from distroml.http.server.throttling import Gate
 from distroml.runtime.worker_groups.expiry import Heartbeat
 from distroml.worker_groups import WorkerGroup, WorkerGroups
 

@@ -6,8 +6,8 @@ import time
 
 import msgspec
 
-from distroml.http import views
 from distroml.http.services import Services
+from distroml.http.views import jobs as views
 from distroml.model import WAITING, Job
 from distroml.runtime.history.newest import Newest
 

@@ -14,7 +14,7 @@ from msgspec import Meta
 from distroml.errors import InvalidRequest
 from distroml.http.limits import Read
 from distroml.http.table import Call, newest_of
-from distroml.http.views import JobView, facts_of, job_view
+from distroml.http.views.jobs import JobView, facts_of, job_view
 from distroml.labels import MAX_TAGS, Group, split_tag
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.selection import Selection

@@ -23,7 +23,7 @@ from distroml.errors import (
     InvalidSpec,
     UnsupportedMedia,
 )
-from distroml.http.addresses import Network
+from distroml.http.server.addresses import Network
 from distroml.misspelt import unknown_field
 from distroml.security.identity_provider import OidcSettings
 from distroml.security.server_certificate import ServerCertificate

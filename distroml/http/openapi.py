@@ -15,9 +15,9 @@ import msgspec
 from msgspec import Meta
 
 from distroml.http.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
-from distroml.http.messages import MESSAGES
 from distroml.http.problems import PROBLEM_TYPE, Problem
 from distroml.http.refusals import Refusal, refusals
+from distroml.http.streams.messages import MESSAGES
 from distroml.http.table import Access, Answer, Route
 
 _REF = "#/components/schemas/{name}"

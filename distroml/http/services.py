@@ -19,9 +19,9 @@ from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.group_waits import GroupWaits
-from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
-from distroml.http.tally import Tally
+from distroml.http.metrics.tally import Tally
+from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
 from distroml.reports import NodeReport
 from distroml.runtime.blobs.possession import Sender

@@ -20,14 +20,14 @@ from distroml.accounts import Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, NotFound, PermissionDenied
 from distroml.http import limits
-from distroml.http.closing import Closing, LastingRequests
-from distroml.http.connections import JsonResponse
+from distroml.http.auth.scope import ScopedServices
 from distroml.http.job_bodies import JobBodies
 from distroml.http.limits import HttpSettings, Query
-from distroml.http.scope import ScopedServices
+from distroml.http.metrics.telemetry import Telemetry
+from distroml.http.server.closing import Closing, LastingRequests
+from distroml.http.server.connections import JsonResponse
+from distroml.http.server.throttling import Gate, Share
 from distroml.http.services import Services
-from distroml.http.telemetry import Telemetry
-from distroml.http.throttling import Gate, Share
 from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.history.newest import Newest

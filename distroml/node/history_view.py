@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 
 from distroml.errors import InvalidRequest
 from distroml.http.services import HistoryBatch, LatestMetrics, LogLine, MetricPoint, Series
-from distroml.http.wakes import Wakes
+from distroml.http.streams.wakes import Wakes
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.following import Entry, follow
 from distroml.runtime.history.newest import NewestValues

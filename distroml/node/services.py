@@ -14,14 +14,14 @@ from distroml.consensus.raft_types import NotLeader, RaftStatus
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import Conflict, NotFound, Unavailable
 from distroml.host import open_files
-from distroml.http.addresses import parse_proxies
 from distroml.http.auth.authenticator import Authenticator
-from distroml.http.crowd import fitting
 from distroml.http.group_waits import GroupWaits
-from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
+from distroml.http.metrics.tally import Tally
+from distroml.http.server.addresses import parse_proxies
+from distroml.http.server.crowd import fitting
 from distroml.http.services import Counter
-from distroml.http.tally import Tally
+from distroml.http.streams.job_events import JobEvents
 from distroml.node.counters import counters_of
 from distroml.node.history_view import HistoryView
 from distroml.node.job_files import JobFiles

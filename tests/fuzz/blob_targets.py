@@ -11,7 +11,7 @@ import msgspec
 
 from distroml import trees
 from distroml.errors import InvalidRequest, InvalidTree, NotFound
-from distroml.http.file_views import file_at, file_list
+from distroml.http.views.files import file_at, file_list
 from distroml.runtime.blobs import wire
 from distroml.runtime.blobs.uploads import UploadStream
 from distroml.runtime.replicas.wire import CHUNK_BYTES

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 import pytest
 
 from distroml.host.open_files import Doorkeeper
-from distroml.http.crowd import fitting
 from distroml.http.limits import HttpSettings
+from distroml.http.server.crowd import fitting
 
 LIMIT_S = 30.0
 SERVER = """

@@ -31,8 +31,8 @@ from distroml.errors import InvalidSpec, NotFound, Unavailable
 from distroml.http.app import HttpServer
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.group_waits import GroupWaits
-from distroml.http.job_events import JobEvents
 from distroml.http.limits import HttpSettings
+from distroml.http.metrics.tally import Tally
 from distroml.http.routes.served import ROUTES
 from distroml.http.services import (
     Counter,
@@ -42,7 +42,7 @@ from distroml.http.services import (
     MetricPoint,
     Series,
 )
-from distroml.http.tally import Tally
+from distroml.http.streams.job_events import JobEvents
 from distroml.model import Generation, Job, Member
 from distroml.node.job_files import JobFiles
 from distroml.reports import NodeReport, WorkerFact, WorkerPhase

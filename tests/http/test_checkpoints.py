@@ -19,8 +19,8 @@ from distroml import commands as c
 from distroml.client import AsyncClient
 from distroml.errors import Conflict, CorruptCheckpoint, NotFound, StoreError
 from distroml.http import patience
-from distroml.http.checkpoint_views import CheckpointDetail
 from distroml.http.routes import checkpoints as routes
+from distroml.http.views.checkpoints import CheckpointDetail
 from distroml.model import Checkpoint
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.runtime.checkpoint.stores.file import FileStore

@@ -9,7 +9,7 @@ import pytest
 
 from distroml.cli.logs import follow_logs
 from distroml.client import AsyncClient
-from distroml.http import messages
+from distroml.http.streams import messages
 from tests.http.node import Api, MemoryNode, log_line, served, until
 from tests.http.test_jobs import finish
 

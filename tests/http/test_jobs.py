@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from distroml.commands import FailGeneration, FinishRun
 from distroml.errors import OutcomeUnknown, Unavailable
-from distroml.http import views
+from distroml.http.views import jobs as views
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.reports import Standby
 from tests.builders import commit

@@ -9,9 +9,9 @@ import pytest
 from msgspec import convert
 from msgspec.structs import replace
 
-from distroml.http import messages
-from distroml.http.summaries import summary_of
-from distroml.http.views import JobView
+from distroml.http.streams import messages
+from distroml.http.views.jobs import JobView
+from distroml.http.views.summaries import summary_of
 from tests.http.node import Api, log_line, metric
 from tests.http.runs import add, ended
 

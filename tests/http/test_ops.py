@@ -16,7 +16,7 @@ from distroml.consensus.state import decode_state, digest_state, encode_state
 from distroml.http import problems
 from distroml.http.app import ROUTES, HttpServer
 from distroml.http.limits import HttpSettings
-from distroml.http.router import Router
+from distroml.http.server.router import Router
 from distroml.http.table import Access
 from tests.http.node import (
     WAIT_S,

@@ -15,7 +15,8 @@ import pytest
 
 from distroml import errors
 from distroml.client import AsyncClient, failover
-from distroml.http import messages, patience
+from distroml.http import patience
+from distroml.http.streams import messages
 from tests.http.node import WAIT_S, Api, metric
 from tests.http.test_jobs import SPEC, finish
 from tests.http.test_streams import running

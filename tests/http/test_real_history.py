@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from distroml.commands import FinishRun
-from distroml.http import messages
-from distroml.http.messages import MessageType, Reader, Wanted
+from distroml.http.streams import messages
+from distroml.http.streams.messages import MessageType, Reader, Wanted
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.node.history_view import HistoryView
 from distroml.runtime.control.messages import MetricRecord

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from distroml.commands import RemoveJob, StopJob
-from distroml.http import messages
-from distroml.http.cursor import MAX_CURSOR_CHARACTERS
 from distroml.http.limits import HttpSettings
+from distroml.http.streams import messages
+from distroml.http.streams.cursor import MAX_CURSOR_CHARACTERS
 from tests.http.node import WAIT_S, Api, MemoryNode, log_line, metric, served, until
 from tests.http.test_jobs import finish
 

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from distroml import commands as c
 from distroml.consensus.state import encode_state
-from distroml.http.tally import Tally
+from distroml.http.metrics.tally import Tally
 from distroml.model import Cause, FailureKind, JobStatus
 from tests.builders import checkpoint
 from tests.http.node import Api, MemoryNode

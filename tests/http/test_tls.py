@@ -14,9 +14,9 @@ import pytest
 
 from distroml.client import AsyncClient
 from distroml.errors import InvalidRequest, Unavailable
-from distroml.http import tls
 from distroml.http.app import HttpServer
 from distroml.http.limits import HttpSettings
+from distroml.http.server import tls
 from distroml.security.server_certificate import ServerCertificate
 from tests.http.node import MemoryNode
 from tests.security.issuing import Issued

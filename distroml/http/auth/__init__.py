@@ -1,1 +1,1 @@
-"""Who sent a request: tokens, browser sessions and identity providers. What they may do is decided elsewhere."""
+"""Who sent a request (tokens, browser sessions, identity providers), and what they may do and see."""

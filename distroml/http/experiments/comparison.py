@@ -13,9 +13,9 @@ from msgspec import Meta, Struct
 
 from distroml.http.experiments.params import Value
 from distroml.http.experiments.views import RunView
-from distroml.http.series_views import SeriesView, series_view
 from distroml.http.services import Series
-from distroml.http.views import NotFinite, not_finite
+from distroml.http.views.jobs import NotFinite, not_finite
+from distroml.http.views.series import SeriesView, series_view
 from distroml.spec import JobSpec
 
 Direction = Literal["min", "max"]

@@ -10,7 +10,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from distroml.http.experiments.params import Value, params_of
-from distroml.http.summaries import duration_s
+from distroml.http.views.summaries import duration_s
 from distroml.model import Job
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
 

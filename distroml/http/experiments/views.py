@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from distroml.http.experiments.params import Value, params_of
-from distroml.http.summaries import Duration, duration_s
-from distroml.http.views import OUTCOME_MEANING, JobView, Metrics, NotFinite, Timestamp
+from distroml.http.views.jobs import OUTCOME_MEANING, JobView, Metrics, NotFinite, Timestamp
+from distroml.http.views.summaries import Duration, duration_s
 from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
 from distroml.spec import JobSpec
 from distroml.trees import Entry

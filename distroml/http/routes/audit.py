@@ -14,7 +14,7 @@ from distroml.accounts import ALL_PROJECTS, Role
 from distroml.consensus.audit import OK, AuditRecord
 from distroml.http.limits import Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
-from distroml.http.views import Timestamp, timestamp
+from distroml.http.views.jobs import Timestamp, timestamp
 
 _Text = Annotated[str, Meta(min_length=1, max_length=200)]
 

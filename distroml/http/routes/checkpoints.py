@@ -27,14 +27,14 @@ from distroml.errors import (
     StoreError,
     Unavailable,
 )
-from distroml.http import checkpoint_views as views
 from distroml.http import limits
-from distroml.http import views as job_views
 from distroml.http.attachments import attachment, send
 from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
+from distroml.http.views import checkpoints as views
+from distroml.http.views import jobs as job_views
 from distroml.http.writes import body_as, proposed, replayed, write_of
 from distroml.model import Checkpoint, Job
 from distroml.projects import DEFAULT_PROJECT

@@ -19,10 +19,10 @@ from distroml.errors import (
     InvalidRequest,
     NotFound,
 )
-from distroml.http import cluster_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.views import cluster as views
 from distroml.model import GONE, NodeStatus
 
 TRANSFER_TIMEOUT_S = 5.0

@@ -8,9 +8,9 @@ from distroml import levels, trees
 from distroml.commands import SubmitJob
 from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, StoreError
 from distroml.http import limits
+from distroml.http.auth.references import sender_of
 from distroml.http.limits import Query
 from distroml.http.patience import patient_answer
-from distroml.http.references import sender_of
 from distroml.http.table import Access, Answer, Call, Route
 from distroml.runtime.blobs.uploads import Upload
 from distroml.spec import JobSpec

@@ -12,7 +12,6 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, NotFound, StoreError, Unavailable
-from distroml.http.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.experiments import comparison
 from distroml.http.experiments.comparison import Comparison, Direction
 from distroml.http.experiments.fields import Kind, Run, needs_history
@@ -21,8 +20,9 @@ from distroml.http.experiments.ordering import Page, parse_sort
 from distroml.http.experiments.views import RunDetail, RunList, RunView, run_detail, run_view
 from distroml.http.job_pages import JobsQuery, in_turns, selected, with_views
 from distroml.http.limits import Read
+from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.table import Access, Answer, Call, Route, json_response, newest_of
-from distroml.http.views import not_finite, with_result
+from distroml.http.views.jobs import not_finite, with_result
 from distroml.http.writes import body_as
 from distroml.misspelt import meant
 from distroml.model import Job

@@ -21,7 +21,6 @@ from distroml.consensus.handlers import group_rounds
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import QuotaExceeded, TooManyRequests, Unavailable, WorkerFenced, WorkerLost
-from distroml.http import group_views as views
 from distroml.http.routes.worker_groups import (
     GROUP_PATH,
     PARAMETERS,
@@ -30,8 +29,9 @@ from distroml.http.routes.worker_groups import (
     group_name,
     refusals_as_errors,
 )
+from distroml.http.server.throttling import Share
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
-from distroml.http.throttling import Share
+from distroml.http.views import worker_groups as views
 from distroml.http.writes import body_as, proposed
 from distroml.runtime.worker_groups.expiry import Heartbeat
 from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup

@@ -10,10 +10,10 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, StoreError
-from distroml.http import file_views
 from distroml.http.attachments import attachment, send
 from distroml.http.limits import BYTES_TYPE, Read
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.views import files as file_views
 from distroml.trees import MAX_PATH_BYTES
 
 

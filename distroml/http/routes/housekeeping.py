@@ -26,7 +26,7 @@ from distroml.http.job_pages import NamePattern, ProjectName, TagFilters, in_tur
 from distroml.http.limits import Query
 from distroml.http.routes.jobs import job_response
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
-from distroml.http.views import JobView
+from distroml.http.views.jobs import JobView
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.labels import MAX_TAGS, Group, LabelChange, Notes, plain_tags, split_tag
 from distroml.model import STOPPED, TERMINAL

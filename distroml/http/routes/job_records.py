@@ -8,12 +8,12 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
-from distroml.http import views
-from distroml.http.incident_views import IncidentList, incident_view
 from distroml.http.limits import Read
-from distroml.http.series_views import SeriesView, series_view
-from distroml.http.streams import LogStreamQuery, StreamQuery, events, log_stream, stream
+from distroml.http.streams.sending import LogStreamQuery, StreamQuery, events, log_stream, stream
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.views import jobs as views
+from distroml.http.views.incidents import IncidentList, incident_view
+from distroml.http.views.series import SeriesView, series_view
 
 MAX_METRIC_NAMES = 64
 

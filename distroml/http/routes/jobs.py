@@ -30,12 +30,12 @@ from distroml.errors import (
     QuotaExceeded,
     StoreError,
 )
-from distroml.http import limits, views
-from distroml.http.connections import JsonResponse
+from distroml.http import limits
+from distroml.http.auth.references import check_store, sender_of, with_origin
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
-from distroml.http.references import check_store, sender_of, with_origin
 from distroml.http.routes.webhooks import check_receiver
+from distroml.http.server.connections import JsonResponse
 from distroml.http.table import (
     Access,
     Answer,
@@ -45,6 +45,7 @@ from distroml.http.table import (
     newest_of,
     project_of,
 )
+from distroml.http.views import jobs as views
 from distroml.http.writes import accepted, proposed, replayed, request_digest, write_of
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.projects import DEFAULT_PROJECT

@@ -7,10 +7,10 @@ from aiohttp import web
 from distroml.accounts import ALL_PROJECTS, Role
 from distroml.errors import NotFound, Unavailable
 from distroml.http import problems
-from distroml.http.cluster_views import HealthView, ReadyView
 from distroml.http.limits import Query
+from distroml.http.metrics.telemetry import scoped_exposition
 from distroml.http.table import Access, Answer, Call, Route, json_response
-from distroml.http.telemetry import scoped_exposition
+from distroml.http.views.cluster import HealthView, ReadyView
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

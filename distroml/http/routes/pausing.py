@@ -6,10 +6,11 @@ from aiohttp import web
 
 from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.errors import NotBuilt
-from distroml.http import limits, views
+from distroml.http import limits
 from distroml.http.limits import Query
 from distroml.http.routes.jobs import job_response
 from distroml.http.table import Access, Answer, Call, Route, job_of
+from distroml.http.views import jobs as views
 from distroml.http.writes import proposed, write_fields
 
 

@@ -14,8 +14,8 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, NotBuilt, NotFound
 from distroml.http import limits
 from distroml.http.limits import Query, Read
-from distroml.http.project_views import ProjectList, ProjectView, project_view
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views.projects import ProjectList, ProjectView, project_view
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT, NewProject, Project, ProjectPatch, patched

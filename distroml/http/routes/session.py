@@ -19,10 +19,10 @@ from distroml.commands.accounts import CloseSession, OpenSession
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, PermissionDenied, TooManyRequests, Unauthorized, Unavailable
 from distroml.http import limits
-from distroml.http.account_views import CallerView, SessionView, caller_view
-from distroml.http.addresses import network_of
 from distroml.http.limits import Query, Read
+from distroml.http.server.addresses import network_of
 from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.views.accounts import CallerView, SessionView, caller_view
 from distroml.http.writes import proposed
 
 SESSION_S = 12 * 3600

@@ -6,8 +6,8 @@ from aiohttp import web
 
 from distroml.http.job_pages import ListQuery, page_of, with_views
 from distroml.http.limits import Read
-from distroml.http.summaries import JobSummary, JobSummaryList, summary_of
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.views.summaries import JobSummary, JobSummaryList, summary_of
 
 
 async def get_summary(call: Call, query: Read) -> web.StreamResponse:

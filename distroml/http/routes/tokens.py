@@ -14,12 +14,12 @@ from distroml.accounts import ALL_PROJECTS, Role, TokenStatus
 from distroml.commands.accounts import CreateToken, RevokeToken
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, NotFound, PermissionDenied
-from distroml.http import account_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.services import Services
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
-from distroml.http.views import timestamp
+from distroml.http.views import accounts as views
+from distroml.http.views.jobs import timestamp
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import GONE, NodeStatus
 

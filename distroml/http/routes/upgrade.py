@@ -10,7 +10,7 @@ from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.problems import from_outcome
 from distroml.http.table import Access, Answer, Call, Route, json_response
-from distroml.http.upgrade_views import ClusterView, cluster_view
+from distroml.http.views.upgrade import ClusterView, cluster_view
 
 
 def _view(call: Call) -> ClusterView:

@@ -12,9 +12,9 @@ from distroml.accounts import Role
 from distroml.commands import webhooks as c
 from distroml.errors import InvalidSpec, NotFound
 from distroml.http import limits
-from distroml.http import webhook_views as views
 from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views import webhooks as views
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.runtime.notifications.destinations import checked_url, parse_rule
 from distroml.runtime.notifications.message import new_secret

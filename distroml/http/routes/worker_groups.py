@@ -15,11 +15,11 @@ from distroml.commands.worker_groups import RemoveWorkerGroup
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import InvalidRequest, NotFound
-from distroml.http import group_views as views
 from distroml.http import limits
 from distroml.http.limits import Query, Read
 from distroml.http.problems import from_outcome
 from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views import worker_groups as views
 from distroml.http.writes import proposed, replayed, write_fields
 from distroml.runtime.data.shards import Count, Natural, Sharding
 from distroml.worker_groups import NAME_PATTERN, NAME_RULE

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.errors import UNDECODABLE, InvalidRequest
-from distroml.http.job_events import Position
+from distroml.http.streams.job_events import Position
 
 MAX_CURSOR_CHARACTERS = 24 * 1024
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from distroml.errors import NotFound
-from distroml.http.views import Timestamp, timestamp
+from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.trees import Entry, Tree
 
 MAX_LINKS = 40

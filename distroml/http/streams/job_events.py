@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from msgspec import Struct
 
 from distroml.commands import Entry, Outcome
-from distroml.http.wakes import Wakes
+from distroml.http.streams.wakes import Wakes
 from distroml.model import Event
 
 

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
-from distroml.http.views import Pid, Timestamp, WorkerPid, pid_of, timestamp
+from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
 from distroml.model import Node, NodeStatus
 from distroml.reports import StepTiming
 

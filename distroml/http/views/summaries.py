@@ -7,7 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml.http.views import OUTCOME_MEANING, JobView, NotFinite, Timestamp, not_finite
+from distroml.http.views.jobs import OUTCOME_MEANING, JobView, NotFinite, Timestamp, not_finite
 from distroml.model import ASSIGNED, Job, JobStatus
 
 Duration = Annotated[

@@ -9,7 +9,7 @@ from typing import Annotated
 from msgspec import Meta, Struct, structs
 
 from distroml.http.services import Series
-from distroml.http.views import Timestamp, not_finite, timestamp
+from distroml.http.views.jobs import Timestamp, not_finite, timestamp
 from distroml.model import Checkpoint, Job, JobStatus
 from distroml.reports import DataCursor
 from distroml.runtime.checkpoint.manifest import Manifest

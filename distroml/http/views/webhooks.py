@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from distroml.http.views import timestamp
+from distroml.http.views.jobs import timestamp
 from distroml.runtime.notifications.destinations import shown
 from distroml.webhooks import Delivery, DeliveryStatus, Occasion, Webhook
 

@@ -15,10 +15,10 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from distroml.http import views
-from distroml.http.request_counts import RequestCounts
+from distroml.http.metrics.request_counts import RequestCounts
+from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
-from distroml.http.throttling import Gate, RateLimit
+from distroml.http.views import jobs as views
 from distroml.model import WITHOUT_SLOTS, NodeStatus
 
 MAX_JOBS = 256

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Final
 
 from distroml.errors import ConfigError, InvalidRequest
-from distroml.http.crowd import raw_response
 from distroml.http.limits import HttpSettings
+from distroml.http.server.crowd import raw_response
 from distroml.security.server_certificate import ServerCertificate, utc
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0

@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from distroml.errors import InvalidRequest, Unavailable
 from distroml.http.limits import Read
-from distroml.http.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
+from distroml.http.streams.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
 from distroml.http.table import Call, job_of
 
 MAX_CLIENT_MESSAGE_BYTES = 4096

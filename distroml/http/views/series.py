@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from distroml.http.services import Series
-from distroml.http.views import not_finite
+from distroml.http.views.jobs import not_finite
 
 
 class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):

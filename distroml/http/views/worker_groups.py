@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from distroml.http.views import timestamp
+from distroml.http.views.jobs import timestamp
 from distroml.runtime.data.shards import DataShard, Natural
 from distroml.worker_groups import (
     HEARTBEAT_TIMEOUT_S,

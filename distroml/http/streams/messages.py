@@ -18,11 +18,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from distroml.errors import InvalidRequest, Unavailable
-from distroml.http.cluster_views import resources_view
-from distroml.http.cursor import Cursor, decode_cursor
-from distroml.http.job_events import Position
 from distroml.http.services import LogLine, MetricPoint, Services
-from distroml.http.views import (
+from distroml.http.streams.cursor import Cursor, decode_cursor
+from distroml.http.streams.job_events import Position
+from distroml.http.views.cluster import resources_view
+from distroml.http.views.jobs import (
     OUTCOME_MEANING,
     NotFinite,
     Timestamp,

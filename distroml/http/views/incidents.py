@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml.http.views import Timestamp, timestamp, timestamp_or_none
+from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
 from distroml.model import Cause, Incident
 
 

@@ -17,7 +17,7 @@ from aiohttp.web_protocol import RequestHandler
 
 from distroml.errors import InvalidRequest
 from distroml.http import limits, problems
-from distroml.http.crowd import refusal
+from distroml.http.server.crowd import refusal
 from distroml.http.services import Services
 
 _USUAL = ("GET", HttpVersion11, 200)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from distroml.accounts import Caller, Role, Token, TokenStatus
-from distroml.http.views import Timestamp, timestamp
+from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.spec import Name
 
 MAX_ROLES = 64

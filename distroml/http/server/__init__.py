@@ -1,0 +1,1 @@
+"""The way of a request from the socket to its handler. Who may ask is decided in ``auth``."""

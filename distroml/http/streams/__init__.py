@@ -1,0 +1,1 @@
+"""Following a job: its messages in order, a reader's place among them, and how they are sent."""
