@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test check sim soak chaos golden fuzz format bench clean network-tools chromium
+.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -17,6 +17,7 @@ NETWORK_TOOLS := iproute2 nftables $(if $(wildcard /run/systemd/system),,nginx-l
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
+TOOLS_STAMP := $(VENV)/tools/.installed
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -24,7 +25,7 @@ INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c c
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
 	@echo
 	@echo "  ARGS='...' is handed to demo, bench and pytest; PYTHON=... chooses the interpreter of the environment."
 
@@ -35,7 +36,10 @@ demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and
 
 test: check $(FRAMEWORKS_STAMP) network-tools chromium ## all checks, then all tests, in JOBS processes
 	@echo "All tests take about 25 minutes on 2 cores; the quick ones come first."
-	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
+
+test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
+	@$(BIN)/python -m pytest tests/deploy $(ARGS)
 
 check: $(STAMP) ## lint, format, types and import rules
 	@$(BIN)/ruff check .
@@ -85,6 +89,18 @@ network-tools:
 # Without it the tests of the dashboard are skipped, or fail where REQUIRE_CHROMIUM is set.
 chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
+
+# As for nginx: where systemd runs, these would start as services.
+deploy-tools: $(TOOLS_STAMP) network-tools
+ifeq ($(wildcard /run/systemd/system),)
+	$(call apt-install,shellcheck,command -v shellcheck)
+endif
+
+$(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)
+	@echo "Installing the programs that tests/deploy runs into $(@D) ..."
+	@$(BIN)/python -m venv --without-pip $(@D)
+	@$(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet --no-compile -r $<
+	@touch $@
 
 # torch goes first: it is most of the work, and the rest then cannot pull another build of it.
 $(STAMP): pyproject.toml constraints.txt

@@ -49,7 +49,7 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 
 def test_every_page_is_in_the_readme_or_in_an_overview() -> None:
-    overviews = (ROOT / "docs" / "architecture.md", ROOT / "docs" / "scripts.md")
+    overviews = [ROOT / "docs" / f"{name}.md" for name in ("architecture", "deploy", "scripts")]
     linked = {
         (document.parent / target).resolve()
         for document in (ROOT / "README.md", *overviews)
