@@ -15,6 +15,7 @@ from cyclopts import Parameter
 from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
 from distroml.errors import ConfigError
 from distroml.security import certificates
+from distroml.security.bootstrap import bootstrap
 from distroml.security.credentials import key_id, load_cluster_keys, new_key, node_uri, read_public
 from distroml.text.decoding import recoded
 
@@ -80,6 +81,31 @@ def node(
 
 
 @certs.command(sort_key=2)
+def cluster(*nodes: str, dir: Dir, host: Host = None, cluster: str = "distroml", ctx: Ctx) -> int:
+    """Make an authority, the nodes' certificates and an admin token; what exists is kept.
+
+    Args:
+        nodes: each as NAME=HOST,HOST,... with the hosts at which clients reach it, or as NAME if that is its host.
+        dir: where ca.crt, ca.key, NAME.crt, NAME.key and admin-token go.
+        host: one more host for all nodes, such as a load balancer; may be given several times.
+        cluster: the nodes' --cluster-id.
+    """
+    if not nodes:
+        raise ConfigError("name the nodes, as in 'distroml certs cluster --dir pki gpu-a gpu-b'.")
+    hosts: dict[str, list[str]] = {}
+    for entry in nodes:
+        name, _, own = entry.partition("=")
+        hosts.setdefault(name, []).extend([*(own or name).split(","), *(host or ())])
+    files = bootstrap(dir, hosts, cluster=cluster)
+    if ctx.json:
+        print_json(msgspec.to_builtins(files, enc_hook=str))
+    else:
+        print(f"{dir} has a CA, an admin token and certificates for {', '.join(hosts)}.")
+        print("Give each node ca.crt, admin-token and its own two files. Keep ca.key to yourself.")
+    return 0
+
+
+@certs.command(sort_key=3)
 def key(*, out: Path, force: bool = False, ctx: Ctx) -> int:
     """Make a random cluster key, by which nodes know each other where there are no certificates.
 
@@ -97,7 +123,7 @@ def key(*, out: Path, force: bool = False, ctx: Ctx) -> int:
     return 0
 
 
-@certs.command(sort_key=3)
+@certs.command(sort_key=4)
 def show(file: Path, /, *, ctx: Ctx) -> int:
     """Show what a certificate or cluster key file holds; never a secret.
 

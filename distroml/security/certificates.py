@@ -109,8 +109,7 @@ def make_node(
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    _check(name, "name", limit=63)
-    made = Made(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
+    made = node_files(directory, name)
     authority, authority_key, cluster = _load_authority(directory)
     _check_absent(made, force)
     names = [_host(host) for host in hosts or _hosts_in(made.certificate) or LOCAL_HOSTS]
@@ -134,13 +133,44 @@ def make_node(
     return made, _describe(certificate)
 
 
+def node_files(directory: Path, name: str) -> Made:
+    """Where a node's certificate and key go. Raises ConfigError for a name that cannot be used."""
+    _check(name, "name", limit=63)
+    return Made(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
+
+
+def checked_hosts(hosts: Sequence[str]) -> list[str]:
+    """The hosts as a certificate spells them, each once. Raises ConfigError for what is no host."""
+    return list(dict.fromkeys(str(_host(host).value) for host in hosts))
+
+
+def belong_together(pair: Made, ca: Path) -> bool:
+    """Whether the key is the certificate's, and the CA has signed that."""
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
+        key = load_pem_private_key(recoded(pair.private_key.read_bytes()), password=None)
+        certificate = x509.load_pem_x509_certificate(recoded(pair.certificate.read_bytes()))
+        authority = x509.load_pem_x509_certificate(recoded(ca.read_bytes()))
+        certificate.verify_directly_issued_by(authority)
+    except (OSError, ValueError, TypeError, InvalidSignature):
+        return False
+    return key.public_key() == certificate.public_key()
+
+
 def _hosts_in(certificate: Path) -> Sequence[str]:
     """A running node takes a renewed certificate at once: without these, it would lose its clients."""
     try:
-        pem = recoded(read_public(certificate, what="certificate", field="dir"))
-        return describe(pem, certificate).hosts
+        return describe_file(certificate).hosts
     except ConfigError:
         return ()
+
+
+def describe_file(path: Path) -> Description:
+    """As ``describe``, for a file that is still to be read."""
+    return describe(recoded(read_public(path, what="certificate", field="dir")), path)
 
 
 def describe(pem: bytes, where: Path) -> Description:

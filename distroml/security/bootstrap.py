@@ -1,0 +1,100 @@
+"""All that a secured cluster needs to start, in one directory: a CA, node certificates and an admin token.
+
+What is there is kept, so a deployment can do this at every start, and again after it was interrupted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from distroml import tokens
+from distroml.errors import ConfigError
+from distroml.security import certificates
+from distroml.security.certificates import Made
+
+RENEW_BEFORE: Final = timedelta(days=90)
+
+
+class ClusterFiles(Struct, frozen=True):
+    """Where everything is. The CA's key is not listed, because no node needs it."""
+
+    ca: Path
+    admin_token: Path
+    nodes: dict[str, Made]
+
+
+def bootstrap(
+    directory: Path, nodes: Mapping[str, Sequence[str]], *, cluster: str = "distroml"
+) -> ClusterFiles:
+    """Make what ``directory`` lacks, and renew certificates that lack a host or expire soon.
+
+    Args:
+        nodes: for each node's name, the hosts at which clients reach its API.
+        cluster: the nodes' ``--cluster-id``.
+
+    Raises:
+        ConfigError: a name or host is wrong, the CA is another cluster's, or a file cannot be used.
+    """
+    certificates.require_extra()
+    hosts = {name: certificates.checked_hosts(given) for name, given in nodes.items()}
+    pairs = {name: certificates.node_files(directory, name) for name in nodes}
+    files = ClusterFiles(directory / "ca.crt", directory / "admin-token", pairs)
+    with _locked(directory):
+        if not files.ca.exists():
+            _make_authority(directory, cluster)
+        if (found := certificates.describe_file(files.ca).cluster) != cluster:
+            raise ConfigError(
+                f"{files.ca} is the CA of cluster '{found}', not '{cluster}'; use another directory."
+            )
+        for name, pair in pairs.items():
+            _ensure_node(files.ca, name, pair, hosts[name])
+        if not files.admin_token.exists():
+            token = f"{tokens.new_token()}\n".encode()
+            certificates.write_new(files.admin_token, token, mode=0o600, force=False)
+    return files
+
+
+def _make_authority(directory: Path, cluster: str) -> None:
+    if any(directory.glob("*.crt")):
+        raise ConfigError(
+            f"{directory} has certificates but no ca.crt; put it back, or use another directory."
+        )
+    # A key without any certificate is left from an interrupted call.
+    certificates.make_authority(directory, cluster=cluster, days=certificates.CA_DAYS, force=True)
+
+
+def _ensure_node(ca: Path, name: str, pair: Made, hosts: list[str]) -> None:
+    if pair.certificate.exists():
+        old = certificates.describe_file(pair.certificate)
+        if old.node != name:
+            raise ConfigError(
+                f"{pair.certificate} belongs to node '{old.node}'; give '{name}' another name."
+            )
+        lasts = old.valid_to > datetime.now(UTC) + RENEW_BEFORE
+        if lasts and set(hosts) <= set(old.hosts) and certificates.belong_together(pair, ca):
+            return
+    certificates.make_node(ca.parent, name, hosts=hosts, days=certificates.NODE_DAYS, force=True)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Two callers at once would otherwise make two CAs."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        descriptor = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise ConfigError(f"{directory} cannot be written: {error.strerror}.") from None
+    try:
+        with contextlib.suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
