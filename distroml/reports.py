@@ -222,6 +222,8 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     program_end: ProgramEnd | None = None
     """How that script failed in the present generation."""
     standby: Standby | None = None
+    gpu: str = ""
+    """UUID of the GPU that it has claimed."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """The record of what it saved in ``generation``, to keep after it leaves that by a planned

@@ -19,6 +19,7 @@ from distroml.commands import Outcome
 from distroml.consensus.audit import Audit
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
+from distroml.model.timesheets import ProjectTotals
 from distroml.projects import DEFAULT_PROJECT, Project
 from distroml.webhooks import Notifications
 from distroml.worker_groups import WorkerGroups
@@ -78,6 +79,9 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By project: slots per weight that it was given lately. Among equal shares the lowest debt starts first."""
     notifications: Notifications = Notifications()
     worker_groups: WorkerGroups = {}
+    project_totals: dict[str, ProjectTotals] = {}
+    node_failures: dict[str, int] = {}
+    """By node: how many failures of jobs began there."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

@@ -9,6 +9,7 @@ from distroml.model.generations import Generation
 from distroml.model.incidents import Culprit, Incident
 from distroml.model.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
+from distroml.model.timesheets import Timesheet
 from distroml.spec import JobSpec
 
 ENDURANCE_S = 300.0
@@ -120,6 +121,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     preempted: Preemption | None = None
     """Kept until it leaves the queue again."""
     release: Release | None = None
+    timesheet: Timesheet | None = None
+    """Where its time went; None until it first changes."""
 
     @property
     def project(self) -> str:

@@ -76,6 +76,7 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
     """By their ``node_rank``."""
     index: int = 0
     """Log index of the last commit."""
+    committed_at: float | None = None
 
     @property
     def size_bytes(self) -> int:

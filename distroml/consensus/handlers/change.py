@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from distroml import levels
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
+from distroml.consensus.timekeeping import counted
 from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus
 
 
@@ -90,6 +91,7 @@ def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
 def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> ClusterState:
     """The state with a changed job in it, which is stamped with when and where."""
     stamped = replace(job, changed_at=context.at, change_index=context.index, **changes)
+    state, stamped = counted(state, stamped)
     if stamped.terminal:
         written = levels.as_of(state.level, replace(stamped, size_bytes=0))
         stamped = replace(stamped, size_bytes=len(msgspec.msgpack.encode(written)))

@@ -35,6 +35,8 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
     others = (one for one in folder.parts if one.node != part.node)
     parts = tuple(sorted((*others, part), key=lambda one: one.node_rank))
     folder = replace(folder, parts=parts, index=context.index)
+    if state.level >= 5:
+        folder = replace(folder, committed_at=context.at)
     # Not stamped as a change: a script that writes files must not put off what is timed from the job's last one.
     return Change(with_job(state, replace(job, folder=folder)), job_id=job.job_id)
 

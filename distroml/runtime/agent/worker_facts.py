@@ -21,6 +21,7 @@ MAX_SHARDS = 64
 MAX_ABANDONED = 4
 """Abandoned checkpoint steps that a fact carries."""
 MAX_REASON_CHARS = 400
+MAX_GPU_CHARS = 64
 MAX_RENDEZVOUS_BYTES = 1024 * 1024
 """Keys and values that one rank may publish; Gloo's take 8 bytes per other rank."""
 
@@ -71,6 +72,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         program_pid=message.program_pid,
         signs_of_life=message.signs_of_life,
         standby=message.standby,
+        gpu=fact.gpu or message.gpu[:MAX_GPU_CHARS],  # once: each value is a series in /metrics
         step_at=host_time() if stepped else fact.step_at,
     )
 

@@ -88,6 +88,8 @@ class Position(NamedTuple):
     """Process id of the script that the worker runs."""
     signs_of_life: int = 0
     standby: Standby | None = None
+    gpu: str = ""
+    """UUID of the GPU that it has claimed."""
 
 
 class ControlLink:
@@ -402,6 +404,7 @@ def _progress(
         program_pid=position.program_pid,
         signs_of_life=position.signs_of_life,
         standby=position.standby,
+        gpu=position.gpu,
     )
 
 

@@ -171,6 +171,8 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     signs_of_life: int = 0
     """Grows while that script does something."""
     standby: Standby | None = None
+    gpu: str = ""
+    """UUID of the GPU that it has claimed."""
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):

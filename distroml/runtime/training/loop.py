@@ -21,6 +21,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn, take_stop
+from distroml.runtime.training.group.device import gpu_uuid
 from distroml.runtime.training.measuring import measuring
 from distroml.runtime.training.metrics import as_metrics, first_of
 from distroml.runtime.training.run import Run
@@ -117,6 +118,7 @@ class Training:
             self.total_steps,
             self.clock.timing(),
             evaluating,
+            gpu=gpu_uuid(self.dist.device),
         )
 
     # --- one step ----------------------------------------------------------------------------------------------

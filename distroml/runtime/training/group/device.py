@@ -65,6 +65,12 @@ def prepare_device(backend: str) -> torch.device:
     return device
 
 
+@cache
+def gpu_uuid(device: torch.device) -> str:
+    """As ``nvidia-smi -L`` prints it; empty if the device is no GPU."""
+    return f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else ""
+
+
 def settle_environment(environ: MutableMapping[str, str]) -> None:
     """Set what libraries read when they first use a GPU."""
     environ.setdefault(*_CUBLAS)
