@@ -281,7 +281,7 @@ class Services(Protocol):
         """False after a start, until all that was acknowledged before is part of ``state``; then always true."""
         ...
 
-    def ready(self) -> tuple[bool, str]:
+    def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
         """Whether this node can serve, and if not, why."""
         ...
 

@@ -137,13 +137,18 @@ class NodeServices:
         """
         return self._parts.proposer.registered
 
-    def ready(self) -> tuple[bool, str]:
+    def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
         parts = self._parts
         if parts.stopping():
             return False, "this node is stopping"
         if trouble := parts.raft.trouble:
             return False, trouble
-        if parts.raft.leader is None:
+        # A rolling update stops the next voter once this one is ready, so its vote has to count.
+        if leader_optional and (awaited := parts.raft.status().awaits):
+            return False, awaited
+        if parts.raft.leader is None and not (
+            leader_optional and self.authenticator.allows_reads()
+        ):
             return False, parts.raft.status().awaits or "no leader is known"
         if not self.caught_up():
             return False, "this node has not applied the whole log since it started"

@@ -228,7 +228,7 @@ class MemoryNode:
     def caught_up(self) -> bool:
         return self.knows_all
 
-    def ready(self) -> tuple[bool, str]:
+    def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
         return self.readiness
 
     def health(self) -> Mapping[str, Any]:

@@ -25,6 +25,11 @@ class ClusterCalls(Calls):
         """Slots, memory and processor use of each node."""
         return await self._transport.call("GET", "/api/cluster/resources")
 
+    async def demand(self, max_slots: int | None = None) -> Json:
+        """The slots that jobs would use if the cluster could grow to ``max_slots``."""
+        params = {"max_slots": max_slots}
+        return await self._transport.call("GET", "/api/cluster/demand", params=params)
+
     async def leader(self) -> Json:
         """Who leads: ``{"leader": name or None, "term": ...}``."""
         return await self._transport.call("GET", "/api/cluster/leader")
@@ -79,6 +84,7 @@ class BlockingClusterCalls:
     nodes = blocking(ClusterCalls.nodes)
     workers = blocking(ClusterCalls.workers)
     resources = blocking(ClusterCalls.resources)
+    demand = blocking(ClusterCalls.demand)
     leader = blocking(ClusterCalls.leader)
     transfer_leadership = blocking(ClusterCalls.transfer_leadership)
     drain = blocking(ClusterCalls.drain)

@@ -153,6 +153,10 @@ class Authenticator:
         except DistroMLError as error:
             return error
 
+    def allows_reads(self) -> bool:
+        """Whether this node's knowledge of the tokens is recent enough for reads."""
+        return not self.required or self._lease.holds(self.stale_reads_s)
+
     async def keep_lease(self) -> None:
         """Call this regularly, or a long ``stale_reads_s`` would count from the last request."""
         if self.stale_reads_s > LEASE_S:

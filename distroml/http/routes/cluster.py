@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from aiohttp import web
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from distroml import levels
 from distroml.commands.cluster import SetNodeStatus, TransferLeadership
@@ -24,6 +25,7 @@ from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views import cluster as views
 from distroml.model import GONE, NodeStatus
+from distroml.runtime.coordinator.demand import slots_wanted
 
 TRANSFER_TIMEOUT_S = 5.0
 """Time within which another leader must be seen; shorter than clients wait for an answer."""
@@ -41,6 +43,27 @@ async def get_workers(call: Call, query: Read) -> web.StreamResponse:
 async def get_resources(call: Call, query: Read) -> web.StreamResponse:
     """Slots in total and by node."""
     return json_response(views.resources_view(call.services.state(), call.services.observed()))
+
+
+class DemandQuery(Read, frozen=True, kw_only=True):
+    """How far an autoscaler would go."""
+
+    max_slots: Annotated[
+        int,
+        Meta(ge=0, le=2**31, description="what the cluster can grow to; larger jobs do not count"),
+    ] = 2**31
+
+
+class DemandView(Struct, frozen=True):
+    """What jobs would use, within their quotas, if there were enough nodes."""
+
+    slots: Annotated[int, Meta(description="those in use included")]
+
+
+async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
+    """The slots that jobs want. It looks at every job, so it runs in a thread."""
+    slots = await asyncio.to_thread(slots_wanted, call.services.state(), query.max_slots)
+    return json_response(DemandView(slots))
 
 
 async def get_nodes(call: Call, query: Read) -> web.StreamResponse:
@@ -158,6 +181,17 @@ _READS = tuple(
 
 ROUTES = (
     *_READS,
+    Route(
+        method="GET",
+        path="/api/cluster/demand",
+        name="getClusterDemand",
+        summary="The slots that jobs would use if there were enough nodes",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=get_demand,
+        query=DemandQuery,
+        answers=(Answer(200, "The slots", DemandView),),
+    ),
     Route(
         method="POST",
         path="/api/cluster/leader",

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated, Literal
+
 from aiohttp import web
+from msgspec import Meta
 
 from distroml.accounts import ALL_PROJECTS, Role
 from distroml.errors import NotFound, Unavailable
@@ -36,10 +39,21 @@ async def get_health(call: Call, query: Query) -> web.StreamResponse:
     return json_response(shown)
 
 
-async def get_ready(call: Call, query: Query) -> web.StreamResponse:
-    """200 when this node can serve reads and writes, else 503 with the reason."""
+class ReadyQuery(Query, frozen=True, kw_only=True):
+    """What a node has to be ready for."""
+
+    leader: Annotated[
+        Literal["required", "optional"],
+        Meta(
+            description="optional: a node that has caught up stays ready without a leader, for as long as it answers reads"
+        ),
+    ] = "required"
+
+
+async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
+    """200 when this node can serve, else 503 with the reason."""
     services = call.services
-    ready, reason = services.ready()
+    ready, reason = services.ready(leader_optional=query.leader == "optional")
     if not ready:
         raise Unavailable(f"Node '{services.name}' is not ready: {reason}.", ready=False)
     raft = services.raft()
@@ -90,6 +104,7 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_ready,
+        query=ReadyQuery,
         answers=(Answer(200, "Ready", ReadyView),),
         errors=(Unavailable,),
         gated=False,

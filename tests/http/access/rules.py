@@ -106,6 +106,7 @@ getClusterNodes            401      200  200    200   200  200
 getClusterLeader           401      200  200    200   200  200
 getClusterDigest           401      200  200    200   200  200
 transferLeadership         401      403  403    403   403  200
+getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
 finishUpgrade              401      403  403    403   403  200
 
