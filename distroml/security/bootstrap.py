@@ -47,7 +47,7 @@ def bootstrap(
     hosts = {name: certificates.checked_hosts(given) for name, given in nodes.items()}
     pairs = {name: certificates.node_files(directory, name) for name in nodes}
     files = ClusterFiles(directory / "ca.crt", directory / "admin-token", pairs)
-    with _locked(directory):
+    with locked(directory):
         if not files.ca.exists():
             _make_authority(directory, cluster)
         if (found := certificates.describe_file(files.ca).cluster) != cluster:
@@ -85,8 +85,8 @@ def _ensure_node(ca: Path, name: str, pair: Made, hosts: list[str]) -> None:
 
 
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Two callers at once would otherwise make two CAs."""
+def locked(directory: Path) -> Iterator[None]:
+    """Make a private directory, and let one caller at a time work in it."""
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
