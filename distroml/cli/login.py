@@ -70,7 +70,7 @@ def login(
     else:
         print(printable(_welcome(caller, made)))
         print(f"Saved in {file.path}.")
-    _warn_of_variables(made)
+    warn_of_variables(made)
     return 0
 
 
@@ -127,7 +127,7 @@ def _provider(options: Json) -> Json:
 
 
 def _show_code(url: str, code: str) -> None:
-    _note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
+    note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
 
 
 def _read_token(options: Json) -> bytes:
@@ -136,7 +136,7 @@ def _read_token(options: Json) -> bytes:
     if not sys.stdin.isatty():
         return sys.stdin.buffer.read(MAX_TOKEN_BYTES)
     if options["oidc"] and options["oidc"]["client_id"]:
-        _note(f"With --oidc you can sign in at {options['oidc']['issuer']} instead.")
+        note(f"With --oidc you can sign in at {options['oidc']['issuer']} instead.")
     try:
         return os.fsencode(getpass.getpass("Token (not shown): "))
     except EOFError:
@@ -158,7 +158,7 @@ async def _forget(file: CredentialsFile, urls: tuple[str, ...] | None) -> list[L
         try:
             await identity.revoke(renewal)
         except DistroMLError as error:
-            _note(f"The refresh token is deleted here, but was not revoked. {error.detail}")
+            note(f"The refresh token is deleted here, but was not revoked. {error.detail}")
     return gone
 
 
@@ -170,17 +170,19 @@ def _welcome(caller: Json, made: Login) -> str:
     return f"Logged in to {where} as {caller['name']} ({roles or 'no roles; ask an administrator for one'})."
 
 
-def _warn_of_variables(made: Login) -> None:
+def warn_of_variables(made: Login) -> None:
+    """Say so if variables keep later commands from using this login."""
     try:
         used = find_target()
     except ConfigError as error:
-        _note(error.detail)
+        note(error.detail)
         return
     if not set(used.urls) <= set(made.urls):
-        _note("DISTROML_URL names other nodes; unset it to use this login.")
+        note("DISTROML_URL names other nodes; unset it to use this login.")
     if used.token and not isinstance(used.token, SavedToken):
-        _note(f"The token from {used.token.origin} counts first; unset it to use this login.")
+        note(f"The token from {used.token.origin} counts first; unset it to use this login.")
 
 
-def _note(text: str) -> None:
+def note(text: str) -> None:
+    """Tell the user something that is not the command's result."""
     print(printable(text), file=sys.stderr, flush=True)

@@ -100,6 +100,8 @@ _GROUPS = {
         "accounts:audit": "Show who did what.",
     },
     "Cluster": {
+        "hosts:up": "Start a secured cluster on the hosts in a file, over ssh.",
+        "hosts:down": "Stop the nodes that 'up' has started.",
         "cluster:cluster": "Show the leader, the nodes and how much is in use.",
         "cluster:nodes": "List the nodes and what each offers.",
         "cluster:leader": "Show the leader, or hand leadership to another node.",
@@ -189,16 +191,7 @@ def _answer(tokens: Sequence[str]) -> int:
             result_action="return_value",
         )
     except CycloptsError as error:
-        if (
-            "submit" in tokens
-            and "--" not in tokens
-            and any(token.endswith(".py") for token in tokens)
-        ):
-            return _fail(
-                f"{error} A command goes after --, as in 'distroml submit -- python train.py'.",
-                EXIT_USAGE,
-            )
-        return _fail(f"{error} See 'distroml --help'.", EXIT_USAGE)
+        return _fail(_wrong_usage(error, tokens), EXIT_USAGE)
     except DistroMLError as error:
         place = f" (at {error.field})" if error.field and error.field not in error.detail else ""
         return _fail(error.detail + place, error.exit_code)
@@ -210,6 +203,17 @@ def _answer(tokens: Sequence[str]) -> int:
         traceback.print_exc()
         return _fail("an internal error; please report it with the lines above", EXIT_DEFECT)
     return result if isinstance(result, int) else 0
+
+
+def _wrong_usage(error: CycloptsError, tokens: Sequence[str]) -> str:
+    if "login" in tokens and any(token.startswith("--token") for token in tokens):
+        return (  # without the error, which may quote the token
+            "A token is not given as an option, where other users could see it. Run 'distroml login URL' "
+            "and paste it when you are asked, or 'distroml login URL < FILE'."
+        )
+    if "submit" in tokens and "--" not in tokens and any(token.endswith(".py") for token in tokens):
+        return f"{error} A command goes after --, as in 'distroml submit -- python train.py'."
+    return f"{error} See 'distroml --help'."
 
 
 def _with_script(tokens: Sequence[str]) -> Sequence[str]:

@@ -8,6 +8,8 @@ import socket
 import ssl
 from collections.abc import Mapping
 
+from distroml.client.failover import UNTRUSTED
+
 NODE_HEADER = "X-DistroML-Node"
 MAX_SAID_CHARS = 80
 _TITLE = re.compile(rb"<title>\s*([^<]{1,200}?)\s*</title>", re.IGNORECASE)
@@ -57,7 +59,7 @@ def of_error(error: BaseException, url: str) -> str:
 def _of_tls(error: ssl.SSLError, url: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = _CERTIFICATE_ADVICE.get(error.verify_code, _UNKNOWN_AUTHORITY)
-        return f"its certificate is not trusted: {error.verify_message.rstrip('.')}; {advice}"
+        return f"{UNTRUSTED}: {error.verify_message.rstrip('.')}; {advice}"
     if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
         return f"it speaks no TLS but plain HTTP: write {_other_scheme(url)}"
     return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"

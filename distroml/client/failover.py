@@ -14,7 +14,9 @@ from msgspec import Struct
 
 from distroml.errors import ConfigError, DistroMLError, OutcomeUnknown, Unavailable
 
-DEFAULT_URL = "http://127.0.0.1:8101"
+DEFAULT_PORT = 8101
+DEFAULT_URL = f"http://127.0.0.1:{DEFAULT_PORT}"
+UNTRUSTED = "its certificate is not trusted"
 MAX_URLS = 64
 MAX_ATTEMPTS = 512
 """Hard bound on one call, whatever its deadline is."""
@@ -168,10 +170,19 @@ class Failover:
                 urls=list(self._urls),
             )
         return self._refusal or Unavailable(
-            f"{what}: no node answered. Tried {tried}. "
-            "Check that distroml-node runs there, or name other nodes with --url or DISTROML_URL.",
-            urls=list(self._urls),
+            f"{what}: no node answered. Tried {tried}.{self._advice()}", urls=list(self._urls)
         )
+
+    def _advice(self) -> str:
+        if any(why.startswith(UNTRUSTED) for why in self._failures.values()):
+            return ""  # something runs there, and the cause says what to do
+        advice = (
+            " Check that distroml-node runs there, or name other nodes with --url or DISTROML_URL."
+        )
+        for url in () if self._reached else self._urls:
+            if (parts := _URL.match(url)) and not (parts[2] or parts[3]):
+                return f"{advice} A node's usual port has to be written: {url}:{DEFAULT_PORT}."
+        return advice
 
     def _again(self, now: float) -> Attempt | None:
         # Jitter, or all who were refused together come back together.

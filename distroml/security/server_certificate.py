@@ -7,7 +7,7 @@ import hashlib
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from distroml.errors import ConfigError
 from distroml.security.credentials import read_private, read_public
@@ -20,6 +20,7 @@ _NO_CHECK_TIME: Final = 0x200000
 
 class _Loaded(NamedTuple):
     context: ssl.SSLContext
+    certificate: str
     valid_from: float
     expires_at: float
     digest: bytes
@@ -51,6 +52,14 @@ class ServerCertificate:
     @property
     def expires_at(self) -> float:
         return self._loaded.expires_at
+
+    def covers(self, host: str) -> bool:
+        """Whether clients accept it for this name or address."""
+        try:
+            _handshake(self.context, self._loaded.certificate, host.rstrip("."))
+        except ValueError:  # a mismatch, or a name that TLS cannot carry
+            return False
+        return True
 
     def reload(self, now: float) -> bool:
         """Use what the files hold now; returns whether that is new.
@@ -92,7 +101,7 @@ class ServerCertificate:
                 f"{self.path} and {self._key_path} cannot be used: {_cause(error)}.{saved_as(chain) or saved_as(key)}",
                 field=self._field,
             ) from None
-        return _Loaded(context, valid_from, expires_at, _digest(chain, key))
+        return _Loaded(context, certificates[0], valid_from, expires_at, _digest(chain, key))
 
     def _refuse_passphrase(self) -> NoReturn:
         """OpenSSL would ask at the terminal, and wait."""
@@ -108,21 +117,25 @@ def utc(at: float) -> str:
 
 
 def _validity(context: ssl.SSLContext, certificate: str) -> tuple[float, float]:
-    """Learnt by a handshake in memory, which needs no X.509 library and proves that the context can serve."""
+    shown = _handshake(context, certificate)
+    return ssl.cert_time_to_seconds(shown["notBefore"]), ssl.cert_time_to_seconds(shown["notAfter"])
+
+
+def _handshake(
+    context: ssl.SSLContext, certificate: str, host: str | None = None
+) -> dict[str, Any]:
+    """What a client is shown. A handshake in memory needs no X.509 library and proves that the context can serve."""
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trusting.check_hostname = False
+    trusting.check_hostname = host is not None
     trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
     trusting.load_verify_locations(cadata=certificate)
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = trusting.wrap_bio(down, up), context.wrap_bio(up, down, server_side=True)
+    client = trusting.wrap_bio(down, up, server_hostname=host)
+    server = context.wrap_bio(up, down, server_side=True)
     for side in (client, server) * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    shown = client.getpeercert() or {}
-    return (
-        ssl.cert_time_to_seconds(str(shown["notBefore"])),
-        ssl.cert_time_to_seconds(str(shown["notAfter"])),
-    )
+    return client.getpeercert() or {}
 
 
 def _cause(error: OSError) -> str:

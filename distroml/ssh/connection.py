@@ -53,7 +53,12 @@ def address_of(cluster: Cluster, host: Host) -> str:
 
 
 def call(
-    cluster: Cluster, host: Host, action: str, *, timeout_s: float = CALL_TIMEOUT_S, **arguments: Any
+    cluster: Cluster,
+    host: Host,
+    action: str,
+    *,
+    timeout_s: float = CALL_TIMEOUT_S,
+    **arguments: Any,
 ) -> Any:
     """Call a method of ``on_host.Node``. Arguments go by standard input, which no other user sees.
 

@@ -114,7 +114,9 @@ class Node:
                 (venv / file_name).write_bytes(base64.b64decode(wheel))
                 pins = venv / "constraints.txt"
                 pins.write_bytes(constraints.encode())
-                _run(python, "-m", "pip", "install", "-qc", str(pins), f"{venv / file_name}{extras}")
+                _run(
+                    python, "-m", "pip", "install", "-qc", str(pins), f"{venv / file_name}{extras}"
+                )
                 complete.touch()
         return python
 
@@ -166,7 +168,9 @@ class Node:
         """Returns whether the node was running."""
         self._check_authority(authority)
         running = self._pid() is not None
-        if not (self._end(signal.SIGTERM, STOP_TIMEOUT_S) or self._end(signal.SIGKILL, KILL_TIMEOUT_S)):
+        if not (
+            self._end(signal.SIGTERM, STOP_TIMEOUT_S) or self._end(signal.SIGKILL, KILL_TIMEOUT_S)
+        ):
             raise HostError(f"process {self._pid()} does not end. Check the host's disks.")
         if delete and self._directory.exists():
             _run("chmod", "-R", "u+rwX", str(self._directory))  # jobs may leave read-only folders

@@ -61,7 +61,9 @@ class SavedCluster:
         """Make it the cluster that commands talk to: as admin, unless the user has logged in otherwise."""
         urls = tuple(map(cluster.url, cluster.hosts.values()))[:MAX_URLS]
         authority, file = self.authority(), self.pki / "admin-token"
-        admin = Login(urls=urls, token=token_in(file.read_bytes(), str(file)), authorities=authority)
+        admin = Login(
+            urls=urls, token=token_in(file.read_bytes(), str(file)), authorities=authority
+        )
         async with self._credentials.editing() as logins:
             earlier = next((one for one in logins if one.authorities == authority), admin)
             others = [one for one in logins if one != earlier and not one.overlaps(urls)]

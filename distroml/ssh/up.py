@@ -51,7 +51,9 @@ def start_nodes(
 
     saved.write(cluster)  # first, or a node could run that 'down' does not know of
     down = [host for host in hosts if not facts[host.name]["running"]]
-    started, failures = on_each(down, lambda host: call(cluster, host, "start", **setups[host.name]))
+    started, failures = on_each(
+        down, lambda host: call(cluster, host, "start", **setups[host.name])
+    )
     if failures:
         raise Unavailable(f"Not all nodes were started; mend this and try again.{listed(failures)}")
     note(f"Started {', '.join(started)}." if started else "All nodes are running already.")
@@ -77,7 +79,9 @@ def wait_until_ready(cluster: Cluster, names: Sequence[str], wait_s: float) -> N
             timeout_s=wait_s + CALL_TIMEOUT_S,
             listen=plan.wildcard(host),
             port=cluster.http_port,
-            voters=[(at, cluster.peer_port) for name, at in cluster.voters.items() if name in names],
+            voters=[
+                (at, cluster.peer_port) for name, at in cluster.voters.items() if name in names
+            ],
             wait_s=deadline - time.monotonic(),
         )
 
@@ -140,7 +144,9 @@ def _setups(
 
 def _python(cluster: Cluster, host: Host) -> Any:
     if cluster.release:
-        return call(cluster, host, "install", timeout_s=INSTALL_TIMEOUT_S, **asdict(cluster.release))
+        return call(
+            cluster, host, "install", timeout_s=INSTALL_TIMEOUT_S, **asdict(cluster.release)
+        )
     # Hosts that share our home have our environment. Any other path might be a stranger's there.
     own = [sys.executable] if Path(sys.executable).is_relative_to(Path.home()) else []
     return call(cluster, host, "find_python", guesses=None if cluster.python else own)

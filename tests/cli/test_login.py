@@ -133,3 +133,13 @@ def test_a_terminal_does_not_show_the_token(serve: Serve) -> None:
         process.kill()
         os.close(keyboard)
         os.close(terminal)
+
+
+@pytest.mark.parametrize("words", [["--token", "hush"], ["--token=hush"], ["--token-file", "hush"]])
+def test_a_token_as_an_option_is_refused_with_the_way_to_give_it(
+    cli: Cli, words: list[str]
+) -> None:
+    refused = cli("login", *words)
+    assert refused.code == 2
+    assert "distroml login URL < FILE" in refused.err
+    assert "hush" not in refused.err

@@ -67,7 +67,17 @@ async def test_a_certificate_that_nobody_here_trusts(tmp_path: Path) -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(made.certificate, made.private_key)
     async with server(b"", context) as address:
-        assert "its certificate is not trusted" in await said_of(f"https://{address}")
+        said = await said_of(f"https://{address}")
+    assert "its certificate is not trusted" in said
+    assert said.endswith("or DISTROML_CA_FILE).")
+
+
+@pytest.mark.parametrize("rest", ["", ":9000", "/proxied"])
+def test_only_a_bare_host_gets_a_hint_at_the_port(rest: str) -> None:
+    call = failover.Failover([f"https://gpu-a{rest}"], start=0, deadline=1, random=lambda: 0)
+    call.next(0)
+    call.failed("Connection refused", reached=False)
+    assert call.error("GET /").detail.endswith(":8101.") == (not rest)
 
 
 async def test_a_redirect_and_a_page_of_something_else() -> None:
