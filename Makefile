@@ -94,6 +94,7 @@ chromium:
 deploy-tools: $(TOOLS_STAMP) network-tools
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
+	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
 endif
 
 $(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)

@@ -108,6 +108,7 @@ _GROUPS = {
         "cluster:drain": "Move a node's workers elsewhere after a whole step.",
         "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
         "certs:certs": "Make and show a cluster's certificates and keys.",
+        "slurm:slurm": "Run a job within a Slurm allocation, and resume it in the next.",
         "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",
     },
 }
@@ -220,7 +221,7 @@ def _with_script(tokens: Sequence[str]) -> Sequence[str]:
     """``submit -- COMMAND`` as ``submit --script=COMMAND``, so that a script's own --help, --json or - is not taken for ours."""
     at = tokens.index("--") if "--" in tokens else 0
     ours, words = tokens[:at], list(tokens[at + 1 :])
-    if "submit" not in ours or not words:
+    if {"submit", "slurm"}.isdisjoint(ours) or not words:
         return tokens
     from distroml.cli.specfile import is_spec_file
     from distroml.client.submission import words_of

@@ -50,6 +50,7 @@ def submit(
     overrides: Annotated[list[str] | None, Parameter(name="--set")] = None,
     follow: Switch = False,
     detach: Annotated[Switch, Parameter(name=("--detach", "-d"))] = False,
+    dry_run: Switch = False,
     ctx: Ctx,
 ) -> int:
     """Submit a job.
@@ -80,6 +81,7 @@ def submit(
         overrides: field=value, such as hyperparameters.lr=0.01; may be repeated.
         follow: stay until it is finished (the default for a command); Ctrl-C leaves it running.
         detach: return once it is submitted (the default for a file).
+        dry_run: check it on this machine and print its specification; send nothing.
     """
     if spec is None and script is None:
         raise InvalidRequest(
@@ -110,13 +112,16 @@ def submit(
     fields |= _variables(env or ()) | _code(code, no_code=no_code)
     document = read_spec(spec, overrides or (), fields, tag or ())
     submission = prepare(document, Path(spec or "").parent)
+    for line in submission.notes:
+        note(line)
+    if dry_run:
+        print_json(submission.document)
+        return 0
     stays = follow or (script is not None and not detach)
     return ctx.run(lambda client: _send(client, submission, stays=stays, as_json=ctx.json))
 
 
 async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_json: bool) -> int:
-    for line in submission.notes:
-        note(line)
     job = await submission.send(client)
     if as_json:
         (print_json_line if stays else print_json)(job)

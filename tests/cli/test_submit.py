@@ -53,6 +53,12 @@ def sent(cli: Cli, node: FakeNode) -> Sent:
     return submit
 
 
+def test_a_dry_run_prints_the_specification_and_sends_nothing(cli: Cli, node: FakeNode) -> None:
+    result = cli("--url", node.url, "submit", "--dry-run", "--", "python", "train.py")
+    assert json.loads(result.out) == {"script": "python train.py", "name": "train"}
+    assert (result.code, node.asked) == (0, [])
+
+
 def test_options_become_fields(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MINE", "here")
     document, _ = sent(

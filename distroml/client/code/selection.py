@@ -58,6 +58,7 @@ _MARKS: Final = {
     "conda-meta": Reason.ENVIRONMENT,
     "CACHEDIR.TAG": Reason.CACHE,
     "raft/lock": Reason.NODE,
+    "slurm-claims/lock": Reason.NODE,
 }
 """Marker files that identify a kind of directory, whatever its name."""
 

@@ -1,0 +1,90 @@
+"""What Slurm says about an allocation, through its variables and its commands."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from distroml.errors import ConfigError, Unavailable
+
+COMMAND_TIMEOUT_S: Final = 120.0
+_WITHOUT_PROCESSES: Final = frozenset(
+    {
+        *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL"),
+        *("OUT_OF_MEMORY", "PENDING", "PREEMPTED", "REQUEUE_HOLD", "SPECIAL_EXIT", "TIMEOUT"),
+    }
+)
+
+
+class Allocation(Struct, frozen=True, kw_only=True):
+    """The allocation that this process runs in."""
+
+    cluster: str
+    job_id: str
+    host_list: str
+    """In Slurm's notation, such as ``gpu[1-4]``."""
+    restarts: int = 0
+
+
+def current(environ: Mapping[str, str]) -> Allocation:
+    """Raises ConfigError outside of an allocation."""
+    if not (environ.get("SLURM_JOB_ID") and environ.get("SLURM_JOB_NODELIST")):
+        raise ConfigError(
+            "'distroml slurm' runs within an allocation: 'sbatch distroml.sbatch STATE_DIR job.yaml'."
+        )
+    return Allocation(
+        cluster=environ.get("SLURM_CLUSTER_NAME", ""),
+        job_id=environ["SLURM_JOB_ID"],
+        host_list=environ["SLURM_JOB_NODELIST"],
+        restarts=int(environ.get("SLURM_RESTART_COUNT") or 0),
+    )
+
+
+def addresses(allocation: Allocation) -> dict[str, str]:
+    """Each host's address, by the name that Slurm has for it."""
+    lines = _call("scontrol", "--all", "--oneliner", "show", "node", allocation.host_list)
+    return dict(re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", lines, re.MULTILINE))
+
+
+def live_state(job_id: str) -> str | None:
+    """The state of a Slurm job that may have processes; None if it has none."""
+    try:
+        lines = _call("squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job_id}")
+    except Unavailable as error:
+        if "Invalid job id" in error.detail:  # Slurm forgets a job minutes after its end
+            return None
+        raise
+    # The id of an array lists all of its tasks.
+    states: list[str] = re.findall(rf"^{re.escape(job_id)} (\S+)", lines, re.MULTILINE)
+    return next((state for state in states if state not in _WITHOUT_PROCESSES), None)
+
+
+def requeue(allocation: Allocation, environ: Mapping[str, str]) -> None:
+    """Put the job back into the queue. Slurm then ends this process."""
+    array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
+    # One task of an array has the array's own id, which would requeue all of them.
+    _call("scontrol", "requeue", f"{array}_{task}" if array else allocation.job_id)
+
+
+def _call(*command: str) -> str:
+    # A user's default filters, such as SQUEUE_PARTITION, would hide a job that runs.
+    environ = {name: text for name, text in os.environ.items() if not name.startswith("SQUEUE_")}
+    try:
+        done = subprocess.run(
+            command,
+            env=environ,
+            capture_output=True,
+            errors="replace",
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Unavailable(f"Slurm's {command[0]} cannot be used: {error}.") from None
+    if done.returncode:
+        raise Unavailable(f"'{' '.join(command)}' failed: {(done.stderr or done.stdout).strip()}")
+    return done.stdout

@@ -1,0 +1,111 @@
+"""The cluster of one allocation: started on its hosts, secured, and made known to its owner."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from distroml.client import AsyncClient, Json
+from distroml.client.logins import CredentialsFile, Login
+from distroml.errors import Unauthorized, Unavailable
+from distroml.model import NodeStatus
+from distroml.security.bootstrap import bootstrap
+from distroml.slurm import layout
+from distroml.slurm.layout import Node
+from distroml.slurm.state import StateDirectory
+from distroml.slurm.step import Step
+
+START_LIMIT_S: Final = 600.0
+"""Many hosts that load torch from one file system take minutes."""
+LOOK_LIMIT_S: Final = 5.0
+POLL_S: Final = 0.5
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Nodes that were started, and an admin's client for them."""
+
+    nodes: list[Node]
+    client: AsyncClient
+    step: Step
+
+    @property
+    def slots(self) -> int:
+        return sum(node.slots for node in self.nodes)
+
+    async def usable_slots(self) -> int:
+        """Those of the nodes that can start workers now."""
+        return sum(view["slots"] for view in await self._alive() if view["ready"])
+
+    async def wait_for_nodes(self, *, to_train: bool) -> None:
+        """Until all have joined, and with ``to_train`` can start workers. Raises Unavailable."""
+
+        async def missing() -> set[str]:
+            try:
+                views = await asyncio.wait_for(self._alive(), LOOK_LIMIT_S)
+            except (TimeoutError, Unavailable, Unauthorized):
+                views = []  # they are starting, or have yet to learn the token
+            if to_train:
+                views = list(filter(_is_ready, views))
+            there = {view["name"] for view in views}
+            return {node.host for node in self.nodes if node.name not in there}
+
+        await _wait_for_hosts(missing, self.step)
+
+    async def _alive(self) -> list[Json]:
+        urls = {node.url for node in self.nodes}  # the log also has those of the last allocation
+        return [
+            view
+            for view in (await self.client.nodes())["nodes"]
+            if view["http"] in urls and view["status"] in (NodeStatus.ALIVE, NodeStatus.DRAINING)
+        ]
+
+
+def _is_ready(view: Json) -> bool:
+    if view["unfit"]:
+        raise Unavailable(f"{view['name']} cannot start workers: {view['unfit']}")
+    return bool(view["ready"] or view["status"] == NodeStatus.DRAINING or not view["slots"])
+
+
+@contextlib.asynccontextmanager
+async def started(
+    step: Step, addresses: Mapping[str, str], state: StateDirectory
+) -> AsyncIterator[Cluster]:
+    """Have the tasks of ``step`` start their nodes, and wait until all have joined.
+
+    Raises:
+        Unavailable: a host failed, or took too long.
+    """
+
+    async def silent() -> set[str]:
+        return addresses.keys() - {offer.host for offer in step.offers}
+
+    await _wait_for_hosts(silent, step)
+    nodes = layout.place(step.offers, addresses)
+    hosts = {node.name: [node.address, "localhost"] for node in nodes}  # localhost: for ssh -L
+    files = bootstrap(state.pki, hosts, cluster=layout.CLUSTER_ID)
+    step.start_nodes(layout.plan(nodes, files))
+    urls = tuple(node.url for node in nodes[: layout.VOTERS])
+    token = files.admin_token.read_text().strip()
+    async with CredentialsFile(state.credentials).editing() as logins:
+        logins[:] = [Login(urls=urls, token=token, authorities=files.ca.read_text())]
+    async with AsyncClient(urls, token=token, ca_file=files.ca) as client:
+        cluster = Cluster(nodes, client, step)
+        await cluster.wait_for_nodes(to_train=False)
+        yield cluster
+
+
+async def _wait_for_hosts(missing: Callable[[], Awaitable[Collection[str]]], step: Step) -> None:
+    deadline = time.monotonic() + START_LIMIT_S
+    while hosts := await missing():
+        step.check()
+        if time.monotonic() > deadline:
+            raise Unavailable(
+                f"The nodes on {', '.join(sorted(hosts))} were not ready within {START_LIMIT_S:g} s; "
+                "see logs/ in the state directory."
+            )
+        await asyncio.sleep(POLL_S)

@@ -1,0 +1,90 @@
+"""Which nodes run on which hosts of an allocation, and with what flags. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from distroml.security.bootstrap import ClusterFiles
+
+CLUSTER_ID: Final = "slurm"
+VOTERS: Final = 3
+"""Voters are fixed for a cluster's life, so their number cannot depend on the allocation. One of them has a copy of
+every file, which lets the next allocation be smaller."""
+PORTS_PER_HOST: Final = 2 * VOTERS
+
+
+class Offer(Struct, frozen=True):
+    """What a host has for the cluster."""
+
+    host: str
+    slots: int
+    ports: tuple[int, ...]
+
+
+class Node(Struct, frozen=True, kw_only=True):
+    """A node's place in this allocation."""
+
+    name: str
+    host: str
+    address: str
+    peer_port: int
+    http_port: int
+    slots: int
+
+    @property
+    def peer(self) -> str:
+        return f"{self.address}:{self.peer_port}"
+
+    @property
+    def url(self) -> str:
+        return f"https://{self.address}:{self.http_port}"
+
+
+Plan = dict[str, dict[str, list[str]]]
+"""For each host, the flags of its nodes by name."""
+
+
+def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
+    """One node for each host, voters first. Voters that are left over share a host and get no slots."""
+    offers = sorted(offers, key=lambda offer: offer.host)
+    nodes = []
+    for number in range(max(VOTERS, len(offers))):
+        earlier, index = divmod(number, len(offers))
+        offer = offers[index]
+        nodes.append(
+            Node(
+                name=f"node-{number}",
+                host=offer.host,
+                address=addresses[offer.host],
+                peer_port=offer.ports[2 * earlier],
+                http_port=offer.ports[2 * earlier + 1],
+                slots=0 if earlier else offer.slots,
+            )
+        )
+    return nodes
+
+
+def plan(nodes: Sequence[Node], files: ClusterFiles) -> Plan:
+    """What each host is to start. It has paths and no secrets, because srun does not encrypt."""
+    voters = nodes[:VOTERS]
+    peers = ",".join(f"{voter.name}={voter.peer}" for voter in voters)
+    hosts: Plan = {}
+    for node in nodes:
+        as_learner = [f"--join={peers}", f"--advertise={node.peer}"]
+        hosts.setdefault(node.host, {})[node.name] = [
+            *([f"--peers={peers}"] if node in voters else as_learner),
+            f"--cluster-id={CLUSTER_ID}",
+            f"--slots={node.slots}",
+            f"--listen=0.0.0.0:{node.peer_port}",
+            f"--http=0.0.0.0:{node.http_port}",
+            f"--http-url={node.url}",
+            "--https",
+            f"--tls-ca={files.ca}",
+            f"--tls-cert={files.nodes[node.name].certificate}",
+            f"--tls-key={files.nodes[node.name].private_key}",
+            f"--admin-token-file={files.admin_token}",
+        ]
+    return hosts
