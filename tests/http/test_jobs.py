@@ -431,7 +431,7 @@ async def test_what_json_has_no_number_for_is_named(api: Api) -> None:
         first = msgspec.json.decode((await socket.receive(WAIT_S)).data)
     assert (first["norm"], first["fine"]) == (None, 1.0)
     assert first["not_finite"] == {**names, "norm": "Infinity"}
-    assert 'distroml_job_loss{job="job-1",name="demo"} NaN' in (
+    assert 'distroml_job_loss{job="job-1",job_id="job-1",name="demo"} NaN' in (
         (await api.get("/metrics")).body.decode()
     )
 

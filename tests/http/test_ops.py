@@ -10,11 +10,12 @@ import re
 import msgspec
 import pytest
 from msgspec.structs import replace
+from prometheus_client.parser import text_string_to_metric_families
 
 from distroml import errors
 from distroml.consensus.state import decode_state, digest_state, encode_state
 from distroml.http import problems
-from distroml.http.app import ROUTES, HttpServer
+from distroml.http.app import ROUTES
 from distroml.http.limits import HttpSettings
 from distroml.http.server.router import Router
 from distroml.http.table import Access
@@ -107,8 +108,8 @@ async def test_prometheus(api: Api) -> None:
         "distroml_raft_is_leader 1.0",
         'distroml_node_up{node="a"} 1.0',
         'distroml_slots{node="a",state="free"} 2.0',
-        f'distroml_job_step{{job="{job_id}",name="demo"}} 12.0',
-        f'distroml_job_loss{{job="{job_id}",name="demo"}} 0.25',
+        f'distroml_job_step{{job="{job_id}",job_id="{job_id}",name="demo"}} 12.0',
+        f'distroml_job_loss{{job="{job_id}",job_id="{job_id}",name="demo"}} 0.25',
         "distroml_incidents_total 0.0",
         "distroml_checkpoints_committed_total 0.0",
         'distroml_http_requests_total{code="200",method="GET",route="listJobs"} 1.0',
@@ -120,19 +121,11 @@ async def test_prometheus(api: Api) -> None:
         assert expected in text, f"missing: {expected}"
 
 
-def test_exposition_is_valid() -> None:
-    from prometheus_client.parser import text_string_to_metric_families
-
-    async def go() -> None:
-        node = MemoryNode()
-        node.register("a")
-        node.run(node.submit())
-        server = HttpServer(node)
-        families = text_string_to_metric_families(server.shared.telemetry.exposition().decode())
-        names = [family.name for family in families]
-        assert len(names) == len(set(names))
-
-    asyncio.run(go())
+async def test_exposition_is_valid(api: Api) -> None:
+    api.node.run(api.node.submit())
+    families = text_string_to_metric_families((await api.get("/metrics")).body.decode())
+    names = [family.name for family in families]
+    assert len(names) == len(set(names))
 
 
 # --- problems ----------------------------------------------------------------------------------------------------

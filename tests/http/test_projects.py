@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from distroml.accounts import Role
-from distroml.http.metrics.telemetry import MAX_JOBS
+from distroml.http.metrics.jobs import MAX_JOBS
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode
 

@@ -66,9 +66,9 @@ async def test_where_the_time_of_each_rank_goes(api: Api) -> None:
     listed = (await api.get("/api/cluster/workers")).json["workers"]
     assert [worker["timing"] for worker in listed] == [None, one["timing"]]
     shown = await exposition(api)
-    labels = f'job="{job_id}",name="demo",part="communication",rank="1"'
+    labels = f'job="{job_id}",job_id="{job_id}",name="demo",part="communication",rank="1"'
     assert f"distroml_worker_step_seconds{{{labels}}} 0.125" in shown
-    assert 'rank="0"' not in shown
+    assert 'part="step",rank="0"' not in shown
 
 
 async def test_while_a_planned_change_lasts_those_who_train_are_shown(api: Api) -> None:

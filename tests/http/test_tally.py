@@ -83,7 +83,8 @@ async def test_no_counter_falls_when_what_it_counted_is_not_kept_any_more(api: A
     node.apply(c.RemoveJob(job_id=job_id))
     removed = await counters(api)
     assert (removed[INCIDENTS], removed[COMMITTED], removed[RECOVERIES]) == (1, 3, 1)
-    _assert_none_falls(retired, removed)
+    lasting = {key: value for key, value in retired.items() if "job_id" not in dict(key[1])}
+    _assert_none_falls(lasting, removed)
 
 
 def _assert_none_falls(before: Counts, after: Counts) -> None:

@@ -5,183 +5,100 @@ Labels are bounded: route names instead of paths, active jobs only, registered n
 
 from __future__ import annotations
 
+import asyncio
+import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from prometheus_client import (
-    CollectorRegistry,
-    disable_created_metrics,
-    generate_latest,
-)
+from prometheus_client import disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from distroml.accounts import ALL_PROJECTS, Caller, Role
+from distroml.consensus import timekeeping
+from distroml.consensus.state import ClusterState
+from distroml.http.metrics.jobs import job_metrics
+from distroml.http.metrics.nodes import node_metrics
+from distroml.http.metrics.projects import ProjectJobs, quota_metrics
 from distroml.http.metrics.request_counts import RequestCounts
+from distroml.http.metrics.timesheets import node_failures, timesheet_metrics
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
-from distroml.http.views import jobs as views
-from distroml.model import WITHOUT_SLOTS, NodeStatus
-
-MAX_JOBS = 256
-"""Active jobs with series of their own: those that have left the queue, then the oldest."""
-_JOB_METRICS = ("loss", "throughput", "accuracy")
-MAX_RANKS = 1024
-"""Ranks with series of their own, of all active jobs together."""
-_STEP_PARTS = ("step", "data", "compute", "communication", "idle")
+from distroml.model import Job
+from distroml.projects import DEFAULT_PROJECT
 
 
 class Telemetry:
-    """The registry of one node's HTTP server."""
+    """The metrics of one node's HTTP server."""
 
-    def __init__(self, services: Services, throttles: Sequence[Gate | RateLimit]) -> None:
+    def __init__(self, throttles: Sequence[Gate | RateLimit]) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]  # start times of series: a third more lines that nobody reads
-        self._registry = CollectorRegistry()
         self.requests = RequestCounts()
-        self._registry.register(self.requests)
-        self._registry.register(_ClusterFacts(services))
-        self._registry.register(_NodeCounts(services, throttles))
-        self._registry.register(services.tally)
+        self._throttles = throttles
 
-    def exposition(self) -> bytes:
-        """All metrics in the Prometheus text format."""
-        return generate_latest(self._registry)
+    async def exposition(self, services: Services, caller: Caller) -> bytes:
+        """What the caller may see, in the Prometheus text format. ``services`` are scoped to that caller."""
+        texts = []
+        for family in self._families(services, caller):
+            texts.append(generate_latest(_Single(family)))
+            await asyncio.sleep(0)  # a large cluster has tens of thousands of series
+        return b"".join(texts)
 
+    def _families(self, services: Services, caller: Caller) -> Iterator[Metric]:
+        state, has_timesheets = services.state(), _has_current_timesheets(services)
+        projects = _projects_of(state, caller)
+        if has_timesheets:
+            yield from timesheet_metrics(state, projects, time.time())
+        yield from quota_metrics(projects)
+        yield from node_metrics(services)
+        yield from job_metrics(services)
+        if not caller.may(Role.READ, ALL_PROJECTS):
+            return  # other projects contribute to the rest
+        if has_timesheets:
+            yield node_failures(state)
+        yield from self.requests.collect()
+        yield from self._server(services)
+        yield from _counters(services)
+        yield from services.tally.collect()
 
-def scoped_exposition(services: Services) -> bytes:
-    """The metrics for a member of some projects: without the counts to which other projects contribute."""
-    return generate_latest(_ClusterFacts(services))
-
-
-class _NodeCounts(Collector):
-    def __init__(self, services: Services, throttles: Sequence[Gate | RateLimit]) -> None:
-        self._services, self._throttles = services, throttles
-
-    def collect(self) -> Iterator[Metric]:
+    def _server(self, services: Services) -> Iterator[Metric]:
         refused = CounterMetricFamily(
             "distroml_http_throttled_total", "Requests refused with 429.", labels=("limit",)
         )
         for throttle in self._throttles:
             refused.add_metric((throttle.what,), throttle.refused)
         yield refused
-        if certificate := self._services.settings.certificate:
+        if certificate := services.settings.certificate:
             yield GaugeMetricFamily(
                 "distroml_http_certificate_expiry_timestamp_seconds",
                 "When the API's certificate expires.",
                 value=certificate.expires_at,
             )
-        yield from _counters(self._services)
 
 
-class _ClusterFacts(Collector):
-    def __init__(self, services: Services) -> None:
-        self._services = services
+class _Single(Collector):
+    def __init__(self, family: Metric) -> None:
+        self._family = family
 
-    def describe(self) -> Iterable[Metric]:
-        return ()  # nothing to read before the node is up
-
-    def collect(self) -> Iterator[Metric]:
-        yield from _raft(self._services)
-        yield from _nodes(self._services)
-        yield from _jobs(self._services)
+    def collect(self) -> Iterable[Metric]:
+        return (self._family,)
 
 
-def _raft(services: Services) -> Iterator[Metric]:
-    raft = services.raft()
-    gauges = {
-        "raft_term": ("Raft term.", raft.term),
-        "raft_is_leader": ("1 on the leader.", raft.leader == services.name),
-        "raft_has_leader": ("1 where a leader is known.", raft.leader is not None),
-        "raft_commit_index": ("Highest log index known to be committed.", raft.commit_index),
-        "raft_applied_index": ("Highest log index applied here.", raft.applied_index),
-        "raft_healthy": ("1 while consensus is healthy here.", raft.healthy),
-    }
-    for name, (help_, value) in gauges.items():
-        yield GaugeMetricFamily(f"distroml_{name}", help_, value=float(value))
-    info = GaugeMetricFamily(
-        "distroml_node_info", "Name and version of this node.", labels=("node", "version")
-    )
-    info.add_metric((services.name, services.version), 1.0)
-    yield info
+def _has_current_timesheets(services: Services) -> bool:
+    """Counters must not fall. A node that replays its log would show too little, and one that is cut off too much."""
+    follows = services.caught_up() and services.raft().leader is not None
+    return follows and services.state().level >= timekeeping.LEVEL
 
 
-def _nodes(services: Services) -> Iterator[Metric]:
-    state = services.state()
-    up = GaugeMetricFamily("distroml_node_up", "1 where the node is ALIVE.", labels=("node",))
-    age = GaugeMetricFamily(
-        "distroml_node_heartbeat_age_seconds", "Age of the last heartbeat here.", labels=("node",)
-    )
-    slots = GaugeMetricFamily(
-        "distroml_slots", "Places for workers of living nodes.", labels=("node", "state")
-    )
-    used = state.slots_used()
-    observed = services.observed()
-    for name, node in sorted(state.nodes.items()):
-        alive = node.status is NodeStatus.ALIVE
-        busy = used.get(name, 0)
-        up.add_metric((name,), float(alive))
-        slots.add_metric((name, "used"), float(busy))
-        slots.add_metric((name, "free"), float(max(0, node.slots - busy) if alive else 0))
-        if name in observed:
-            age.add_metric((name,), observed[name].age_s)
-    yield from (up, age, slots)
-
-
-def _jobs(services: Services) -> Iterator[Metric]:
-    state = services.state()
-    by_status = GaugeMetricFamily("distroml_jobs", "Jobs by status.", labels=("status",))
-    for status, count in state.counts().items():
-        by_status.add_metric((status.value,), float(count))
-    yield by_status
-    yield GaugeMetricFamily(
-        "distroml_jobs_stored", "Jobs kept, finished ones included.", value=float(len(state.jobs))
-    )
-    yield from _active_jobs(services)
-
-
-def _active_jobs(services: Services) -> Iterator[Metric]:
-    labels = ("job", "name")
-    position = {
-        name: GaugeMetricFamily(f"distroml_job_{name}", help_, labels=labels)
-        for name, help_ in (
-            ("step", "Steps completed."),
-            ("total_steps", "Steps in total."),
-            ("generation", "Current generation."),
-            ("restarts", "Failed generations."),
-            ("workers", "Ranks that report."),
-        )
-    }
-    measured = {
-        name: GaugeMetricFamily(f"distroml_job_{name}", f"Newest {name}.", labels=labels)
-        for name in _JOB_METRICS
-    }
-    step_time = GaugeMetricFamily(
-        "distroml_worker_step_seconds",
-        "Moving mean of a step's duration and of where it goes; a straggler idles least.",
-        labels=(*labels, "rank", "part"),
-    )
-    ranks_left = MAX_RANKS
-    facts = views.facts_of(services.observed())
-    jobs = sorted(services.state().active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS)
-    for job in jobs[:MAX_JOBS]:
-        key = (job.job_id, job.name)
-        newest = services.history.newest_known(job.job_id)
-        view = views.job_view(job, facts, newest, 0.0)
-        reporting = sum(worker.phase != views.PENDING for worker in view.workers)
-        position["step"].add_metric(key, float(view.step))
-        if view.total_steps is not None:
-            position["total_steps"].add_metric(key, float(view.total_steps))
-        position["generation"].add_metric(key, float(view.generation))
-        position["restarts"].add_metric(key, float(view.restarts))
-        position["workers"].add_metric(key, float(reporting))
-        for name, family in measured.items():
-            if name in newest.values:
-                family.add_metric(key, newest.values[name])
-        timed = [worker for worker in view.workers if worker.timing is not None][:ranks_left]
-        ranks_left -= len(timed)
-        for worker in timed:
-            for part in _STEP_PARTS:
-                value = getattr(worker.timing, f"{part}_s")
-                step_time.add_metric((*key, str(worker.rank), part), value)
-    yield from (*position.values(), *measured.values(), step_time)
+def _projects_of(state: ClusterState, caller: Caller) -> ProjectJobs:
+    jobs: defaultdict[str, list[Job]] = defaultdict(list)
+    for job in state.jobs.values():
+        jobs[job.project].append(job)
+    return [
+        (project, jobs[name])
+        for name in sorted({DEFAULT_PROJECT, *state.projects})
+        if caller.may(Role.READ, name) and (project := state.project(name))
+    ]
 
 
 def _counters(services: Services) -> Iterator[Metric]:

@@ -7,11 +7,9 @@ from typing import Annotated, Literal
 from aiohttp import web
 from msgspec import Meta
 
-from distroml.accounts import ALL_PROJECTS, Role
 from distroml.errors import NotFound, Unavailable
 from distroml.http import problems
 from distroml.http.limits import Query
-from distroml.http.metrics.telemetry import scoped_exposition
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.cluster import HealthView, ReadyView
 
@@ -62,10 +60,7 @@ async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
 
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
     """Prometheus text format. Counts over all projects need a role in all of them."""
-    if call.caller.may(Role.READ, ALL_PROJECTS):
-        body = call.shared.telemetry.exposition()
-    else:
-        body = scoped_exposition(call.services)
+    body = await call.shared.telemetry.exposition(call.services, call.caller)
     return web.Response(body=body, headers={"Content-Type": EXPOSITION_TYPE})
 
 

@@ -51,7 +51,7 @@ class Admission:
             requests=requests,
             streams=streams,
             lasting=LastingRequests(services.authenticator.ended),
-            telemetry=Telemetry(services, (requests, streams, self._by_token, self._by_address)),
+            telemetry=Telemetry((requests, streams, self._by_token, self._by_address)),
             job_bodies=JobBodies(services),
             openapi=openapi,
         )

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from distroml import trees
 from distroml.commands import CancelJob
@@ -66,7 +67,9 @@ async def test_of_others_only_the_slots_in_use_are_shown(tenants: Tenants) -> No
     assert (shown["slots"]["used"], shown["workers"], sum(shown["jobs"].values())) == (2, 0, 1)
     metrics = (await api.get("/metrics", headers=headers)).body
     assert b"distroml_jobs_stored 1.0" in metrics
-    assert b" counter\n" not in metrics
+    families = text_string_to_metric_families(metrics.decode())
+    counts = [one for family in families if family.type != "gauge" for one in family.samples]
+    assert {one.labels.get("project") for one in counts} == {"speech"}
 
 
 async def test_a_stream_has_nothing_of_another_project(tenants: Tenants) -> None:

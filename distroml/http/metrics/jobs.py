@@ -1,0 +1,135 @@
+"""Metrics of active jobs and their ranks: progress, and what is saved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from distroml.consensus.state import ClusterState
+from distroml.http.services import Services
+from distroml.http.views import jobs as views
+from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job
+
+MAX_JOBS = 256
+"""Active jobs with series of their own: those that have left the queue, then the oldest."""
+MAX_RANKS = 1024
+"""Ranks with series of their own, of all active jobs together."""
+JOB_LABELS = ("project", "job_id", "name")
+_PROGRESS_LABELS = ("job", "job_id", "name")
+"""Prometheus has a label ``job`` of its own and renames ours, so ``job_id`` repeats it."""
+_JOB_METRICS = ("loss", "throughput", "accuracy")
+_STEP_PARTS = ("step", "data", "compute", "communication", "idle")
+
+
+def shown_jobs(state: ClusterState) -> list[Job]:
+    """The jobs that have series of their own."""
+    return sorted(state.active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS)[:MAX_JOBS]
+
+
+def job_labels(job: Job) -> tuple[str, str, str]:
+    """The values of ``JOB_LABELS``."""
+    return job.project, job.job_id, job.name
+
+
+def job_metrics(services: Services) -> Iterator[Metric]:
+    """How many jobs there are, and how far the active ones have got."""
+    state = services.state()
+    by_status = GaugeMetricFamily("distroml_jobs", "Jobs by status.", labels=("status",))
+    for status, count in state.counts().items():
+        by_status.add_metric((status.value,), float(count))
+    yield by_status
+    yield GaugeMetricFamily(
+        "distroml_jobs_stored", "Jobs kept, finished ones included.", value=float(len(state.jobs))
+    )
+    jobs = shown_jobs(state)
+    yield from _progress(services, jobs)
+    yield from _saves(jobs)
+    yield _workers(services, jobs)
+
+
+def _saves(jobs: Sequence[Job]) -> Iterator[Metric]:
+    step, saved_at, files_at = (
+        GaugeMetricFamily(f"distroml_job_{name}", help_, labels=JOB_LABELS)
+        for name, help_ in (
+            ("checkpoint_step", "Step of the newest checkpoint."),
+            ("checkpoint_timestamp_seconds", "When the newest checkpoint was committed."),
+            ("files_timestamp_seconds", "When a change to a script's files was last committed."),
+        )
+    )
+    for job in jobs:
+        if newest := job.newest_checkpoint():
+            step.add_metric(job_labels(job), newest.step)
+            saved_at.add_metric(job_labels(job), newest.committed_at)
+        if job.folder and job.folder.committed_at is not None:
+            files_at.add_metric(job_labels(job), job.folder.committed_at)
+    yield from (step, saved_at, files_at)
+
+
+def _workers(services: Services, jobs: Sequence[Job]) -> Metric:
+    info = GaugeMetricFamily(
+        "distroml_worker_info",
+        "The node of a rank, and the UUID of the GPU that it has claimed.",
+        labels=(*JOB_LABELS, "rank", "node", "gpu"),
+    )
+    gpus = {
+        (fact.job_id, fact.generation, fact.rank): fact.gpu
+        for node in services.observed().values()
+        for fact in node.report.workers
+    }
+    ranks = (
+        (job, job.at_work.number, member)
+        for job in jobs
+        if job.status in ASSIGNED and job.at_work
+        for member in job.at_work.members
+    )
+    for job, generation, member in islice(ranks, MAX_RANKS):
+        gpu = gpus.get((job.job_id, generation, member.rank), "")
+        info.add_metric((*job_labels(job), str(member.rank), member.node, gpu), 1.0)
+    return info
+
+
+def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
+    position = {
+        name: GaugeMetricFamily(f"distroml_job_{name}", help_, labels=_PROGRESS_LABELS)
+        for name, help_ in (
+            ("step", "Steps completed."),
+            ("total_steps", "Steps in total."),
+            ("generation", "Current generation."),
+            ("restarts", "Failed generations."),
+            ("workers", "Ranks that report."),
+        )
+    }
+    measured = {
+        name: GaugeMetricFamily(f"distroml_job_{name}", f"Newest {name}.", labels=_PROGRESS_LABELS)
+        for name in _JOB_METRICS
+    }
+    step_time = GaugeMetricFamily(
+        "distroml_worker_step_seconds",
+        "Moving mean of a step's duration and of where it goes; a straggler idles least.",
+        labels=(*_PROGRESS_LABELS, "rank", "part"),
+    )
+    ranks_left = MAX_RANKS
+    facts = views.facts_of(services.observed())
+    for job in jobs:
+        key = (job.job_id, job.job_id, job.name)
+        newest = services.history.newest_known(job.job_id)
+        view = views.job_view(job, facts, newest, 0.0)
+        reporting = sum(worker.phase != views.PENDING for worker in view.workers)
+        position["step"].add_metric(key, float(view.step))
+        if view.total_steps is not None:
+            position["total_steps"].add_metric(key, float(view.total_steps))
+        position["generation"].add_metric(key, float(view.generation))
+        position["restarts"].add_metric(key, float(view.restarts))
+        position["workers"].add_metric(key, float(reporting))
+        for name, family in measured.items():
+            if name in newest.values:
+                family.add_metric(key, newest.values[name])
+        timed = [worker for worker in view.workers if worker.timing is not None][:ranks_left]
+        ranks_left -= len(timed)
+        for worker in timed:
+            for part in _STEP_PARTS:
+                value = getattr(worker.timing, f"{part}_s")
+                step_time.add_metric((*key, str(worker.rank), part), value)
+    yield from (*position.values(), *measured.values(), step_time)

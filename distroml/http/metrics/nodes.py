@@ -1,0 +1,85 @@
+"""Metrics of consensus on this node, and of all registered nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from distroml.http.services import Services
+from distroml.model import GONE, NodeStatus
+
+
+def node_metrics(services: Services) -> Iterator[Metric]:
+    """What members of any project may know of the nodes."""
+    yield from _raft(services)
+    yield from _nodes(services)
+    yield from _load(services)
+
+
+def _raft(services: Services) -> Iterator[Metric]:
+    raft = services.raft()
+    gauges = {
+        "raft_term": ("Raft term.", raft.term),
+        "raft_is_leader": ("1 on the leader.", raft.leader == services.name),
+        "raft_has_leader": ("1 where a leader is known.", raft.leader is not None),
+        "raft_commit_index": ("Highest log index known to be committed.", raft.commit_index),
+        "raft_applied_index": ("Highest log index applied here.", raft.applied_index),
+        "raft_healthy": ("1 while consensus is healthy here.", raft.healthy),
+    }
+    for name, (help_, value) in gauges.items():
+        yield GaugeMetricFamily(f"distroml_{name}", help_, value=float(value))
+    info = GaugeMetricFamily(
+        "distroml_node_info", "Name and version of this node.", labels=("node", "version")
+    )
+    info.add_metric((services.name, services.version), 1.0)
+    yield info
+
+
+def _nodes(services: Services) -> Iterator[Metric]:
+    state = services.state()
+    up = GaugeMetricFamily("distroml_node_up", "1 where the node is ALIVE.", labels=("node",))
+    status = GaugeMetricFamily(
+        "distroml_node_status", "1 for the status that a node has.", labels=("node", "status")
+    )
+    age = GaugeMetricFamily(
+        "distroml_node_heartbeat_age_seconds", "Age of the last heartbeat here.", labels=("node",)
+    )
+    slots = GaugeMetricFamily(
+        "distroml_slots", "Places for workers of living nodes.", labels=("node", "state")
+    )
+    used = state.slots_used()
+    observed = services.observed()
+    for name, node in sorted(state.nodes.items()):
+        alive = node.status is NodeStatus.ALIVE
+        busy = used.get(name, 0)
+        up.add_metric((name,), float(alive))
+        status.add_metric((name, node.status.value), 1.0)
+        slots.add_metric((name, "used"), float(busy))
+        slots.add_metric((name, "free"), float(max(0, node.slots - busy) if alive else 0))
+        if name in observed:
+            age.add_metric((name,), observed[name].age_s)
+    yield from (up, status, age, slots)
+
+
+def _load(services: Services) -> Iterator[Metric]:
+    load, cpus, memory, limit = (
+        GaugeMetricFamily(f"distroml_node_{name}", help_, labels=("node",))
+        for name, help_ in (
+            ("cpu_usage_ratio", "Used share of the processor time that the node may have."),
+            ("cpus", "Processors' worth of time that the node may have."),
+            ("memory_bytes", "Memory in use, by any process."),
+            ("memory_limit_bytes", "Memory of the node's control group or machine."),
+        )
+    )
+    observed = services.observed()
+    for name, node in sorted(services.state().nodes.items()):
+        if node.status in GONE or name not in observed:
+            continue
+        report = observed[name].report
+        load.add_metric((name,), report.cpu_percent / 100)
+        memory.add_metric((name,), report.memory_bytes)
+        if report.memory_limit_bytes:  # older nodes do not report their limits
+            cpus.add_metric((name,), report.cpus)
+            limit.add_metric((name,), report.memory_limit_bytes)
+    yield from (load, cpus, memory, limit)

@@ -1,0 +1,109 @@
+"""Metrics from the replicated timesheets: where time goes, what failures cost, how long jobs wait. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+
+from distroml.consensus.state import ClusterState
+from distroml.consensus.timekeeping import elapsed, part_of, timesheet_of
+from distroml.http.metrics.jobs import JOB_LABELS, job_labels, shown_jobs
+from distroml.http.metrics.projects import ProjectJobs
+from distroml.model import FailureKind, Job, JobStatus
+from distroml.model.timesheets import QUEUE_BUCKETS_S, Loss, ProjectTotals, TimePart, Totals
+
+LAG_S = 15.0
+"""A job's current part is counted up to this long ago. The entry that ends it arrives late, and with the time of
+another clock. Without the lag the counter would then fall, which Prometheus takes for a restart from zero."""
+
+_NO_TIME = Totals(seconds=dict.fromkeys(TimePart, 0.0))
+_NO_LOSSES = Totals(losses=dict.fromkeys(FailureKind, Loss()))
+"""``increase()`` misses the first failure unless the series was 0 before. Jobs are too many for that."""
+_QUEUE_BOUNDS = (*map(str, QUEUE_BUCKETS_S), "+Inf")
+
+
+def timesheet_metrics(state: ClusterState, projects: ProjectJobs, now: float) -> Iterator[Metric]:
+    """For active jobs and for projects, at ``now`` in Unix seconds."""
+    until, shown = now - LAG_S, shown_jobs(state)
+    yield _current_parts(shown, now)
+    by_job: dict[Sequence[str], Totals] = {
+        job_labels(job): _NO_TIME + timesheet_of(job).totals + elapsed(job, until) for job in shown
+    }
+    yield from _counters("job", JOB_LABELS, by_job)
+
+    by_project: dict[Sequence[str], Totals] = {}
+    for project, jobs in projects:
+        ended = state.project_totals.get(project.name, ProjectTotals()).totals
+        current = sum((elapsed(job, until) for job in jobs if not job.terminal), Totals())
+        by_project[project.name,] = _NO_TIME + _NO_LOSSES + ended + current
+    yield from _counters("project", ("project",), by_project)
+    yield from _queues(state, projects, now)
+
+
+def node_failures(state: ClusterState) -> Metric:
+    """Jobs of all projects contribute to it."""
+    failures = CounterMetricFamily(
+        "distroml_node_failures_total", "Failures of jobs that began on a node.", labels=("node",)
+    )
+    for name in sorted(state.nodes):
+        failures.add_metric((name,), state.node_failures.get(name, 0))
+    return failures
+
+
+def _current_parts(jobs: Sequence[Job], now: float) -> Metric:
+    current = GaugeMetricFamily(
+        "distroml_job_current_part_seconds",
+        "What a job does now, and for how long it has.",
+        labels=(*JOB_LABELS, "part"),
+    )
+    for job in jobs:
+        seconds = max(0.0, now - timesheet_of(job).since)
+        current.add_metric((*job_labels(job), str(part_of(job))), seconds)
+    return current
+
+
+def _counters(
+    noun: str, labels: Sequence[str], rows: Mapping[Sequence[str], Totals]
+) -> Iterator[Metric]:
+    spent, failures, lost_seconds, lost_steps = (
+        CounterMetricFamily(f"distroml_{noun}_{name}_total", help_, labels=(*labels, by))
+        for name, by, help_ in (
+            ("seconds", "part", "Time by what it was spent on."),
+            ("failures", "cause", "Failed generations."),
+            ("lost_seconds", "cause", "Time to detect failures, recover and repeat steps."),
+            ("lost_steps", "cause", "Completed steps that had to be done again."),
+        )
+    )
+    for key, totals in rows.items():
+        for part, seconds in totals.seconds.items():
+            spent.add_metric((*key, part), seconds)
+        for cause, loss in totals.losses.items():
+            failures.add_metric((*key, cause), loss.failures)
+            lost_seconds.add_metric((*key, cause), loss.seconds)
+            lost_steps.add_metric((*key, cause), loss.steps)
+    yield from (spent, failures, lost_seconds, lost_steps)
+
+
+def _queues(state: ClusterState, projects: ProjectJobs, now: float) -> Iterator[Metric]:
+    waited = HistogramMetricFamily(
+        "distroml_queue_seconds", "Time in the queue before the first start.", labels=("project",)
+    )
+    oldest = GaugeMetricFamily(
+        "distroml_oldest_queued_seconds",
+        "The longest wait among the jobs now in the queue; 0 without any.",
+        labels=("project",),
+    )
+    for project, jobs in projects:
+        totals = state.project_totals.get(project.name, ProjectTotals())
+        buckets = list(zip(_QUEUE_BOUNDS, accumulate(totals.queue_counts), strict=True))
+        waited.add_metric((project.name,), buckets, totals.queue_sum_s)
+        entered = (timesheet_of(job).since for job in jobs if job.status is JobStatus.QUEUED)
+        oldest.add_metric((project.name,), max(0.0, now - min(entered, default=now)))
+    yield from (waited, oldest)
