@@ -109,6 +109,8 @@ FIELDS: Final[dict[str, int]] = {
     "SubmitJob.code_bytes": 5,
     "JobSpec.preemptible": 5,
     "Job.code_bytes": 5,
+    "SubmitJob.traceparent": 5,
+    "Job.traceparent": 5,
     "Job.pause_requested": 5,
     "Job.preempted": 5,
     "Job.release": 5,

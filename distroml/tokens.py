@@ -37,6 +37,11 @@ def hash_of(token: str) -> str:
     return sha256
 
 
+def redacted(text: str) -> str:
+    """The text without the secrets of any tokens in it."""
+    return _FORM.sub(rf"{PREFIX}\1_REDACTED", text)
+
+
 def id_of(sha256: str) -> str:
     """The id of the token that has this hash."""
     return sha256[:ID_DIGITS]

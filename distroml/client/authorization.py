@@ -1,12 +1,14 @@
-"""What every request of a client passes, be it a call, a stream or a file: the token goes out, refusals come back."""
+"""What every request of a client passes, be it a call, a stream or a file: token and trace go out, refusals come back."""
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
 from distroml.client import causes
 from distroml.client.responses import document_of, error_from_problem, retry_after_s_of
 from distroml.client.target import SavedToken, Target
+from distroml.client.trace_headers import trace_headers
 from distroml.errors import DistroMLError, TooManyRequests, Unauthorized
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ def authorizing(target: Target) -> ClientMiddlewareType:
         if token:
             target.check_confidential()
             request.headers["Authorization"] = f"Bearer {token}"
+        request.headers.update(trace_headers(os.environ))
         response = await send(request)
         if response.status not in _REDIRECTS | _REFUSALS:
             return response

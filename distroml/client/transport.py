@@ -16,6 +16,7 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from distroml import __version__
 from distroml.client import causes
 from distroml.client.authorization import Throttled, authorizing
 from distroml.client.failover import Attempt, Failover
@@ -323,7 +324,7 @@ class Transport:
             aiohttp = library()
             self._session = aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(),
-                headers={"Accept": "application/json"},
+                headers={"Accept": "application/json", "User-Agent": f"distroml/{__version__}"},
                 trace_configs=[note_sent()],
                 connector=aiohttp.TCPConnector(ssl=trusting(self.target.authorities)),
                 middlewares=(authorizing(self.target),),

@@ -14,6 +14,8 @@ class SubmitJob(Write, frozen=True, gc=False, kw_only=True):
     spec: JobSpec
     code_bytes: int = 0
     """Size of ``spec.code``, which counts against the project's quota."""
+    traceparent: str = ""
+    """The span of the request, if it is traced."""
 
 
 class CancelJob(Write, frozen=True, gc=False, kw_only=True):

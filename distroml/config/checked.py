@@ -115,6 +115,10 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             f"log_level must be debug, info, warning or error, not '{settings.log_level}'.",
             field="log_level",
         )
+    if settings.log_format not in ("text", "json"):
+        raise ConfigError(
+            f"log_format must be text or json, not '{settings.log_format}'.", field="log_format"
+        )
     _check_timing(settings)
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)

@@ -323,12 +323,13 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     otlp_endpoint: Annotated[
         str,
         Meta(
-            description="OpenTelemetry collector (OTLP over HTTP) that gets a trace of each recovery, such as "
+            description="OpenTelemetry collector (OTLP over HTTP) that gets traces of requests, jobs and recoveries, such as "
             "http://127.0.0.1:4318, or 'env': as OTEL_EXPORTER_OTLP_ENDPOINT says; empty: no traces; needs "
             "distroml[tracing]"
         ),
     ] = ""
     log_level: Annotated[str, Meta(description="debug, info, warning or error")] = "info"
+    log_format: Annotated[str, Meta(description="text, or json: one object a line")] = "text"
 
 
 def build_parser() -> argparse.ArgumentParser:

@@ -5,6 +5,8 @@ Each value is read as people and env files write it, whatever its source.
 
 from __future__ import annotations
 
+import argparse
+import contextlib
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -68,6 +70,20 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
         _check_types(source, given)
         merged.update(given)
     return msgspec.convert(merged, NodeSettings, strict=False)
+
+
+def asks_for_json_logs(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Reads ``log_format`` alone, so that an error in any other setting can be reported in that format."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for flag in ("--log-format", "--config"):
+        parser.add_argument(flag, nargs="?")
+    flags, variables = parser.parse_known_args(argv)[0], _variables(environ)
+    chosen = unwrapped(flags.log_format or "") or unwrapped(variables.get("log_format", ""))
+    with contextlib.suppress(ConfigError):  # ``read`` reports it
+        file = path_of(flags.config or variables.get("config", ""), "config", environ)
+        if not chosen and os.path.isfile(file):  # a pipe can be read only once
+            chosen = unwrapped(str(_from_file(Path(file)).get("log_format")))
+    return chosen.lower() == "json"
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:
@@ -165,6 +181,8 @@ def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]
 
 
 def _typed(source: str, name: str, text: str, kind: type) -> bool | int | float | str:
+    if name == "log_format":
+        return text.lower()
     if name == "log_level":
         return _LEVELS.get(text.lower(), text.lower())
     try:

@@ -16,14 +16,14 @@ from distroml.http import openapi, problems
 from distroml.http.routes.served import ROUTES
 from distroml.http.server.admission import Admission
 from distroml.http.server.connections import Request, Server
-from distroml.http.server.router import Router
+from distroml.http.server.observing import BeginSpan, Observer
+from distroml.http.server.router import METHODS, Router
 from distroml.http.server.tls import TlsListener
 from distroml.http.services import Services
 
 UNKNOWN_ROUTE = "none"
 """Label of requests that match no route; their paths are not bounded."""
 
-_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _log = logging.getLogger(__name__)
 
 
@@ -39,6 +39,11 @@ class HttpServer:
         self._router = Router(ROUTES)
         self._runner: web.ServerRunner | None = None
         self._tls: TlsListener | None = None
+        self._handler = self._serve
+
+    def observe(self, begin_span: BeginSpan | None) -> None:
+        """Before ``start``: make the ids of requests known to the log and, with ``begin_span``, trace them."""
+        self._handler = Observer(self._services, self._router, self._serve, begin_span).serve
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen; port 0 takes a free one. Returns the address in use.
@@ -47,7 +52,7 @@ class HttpServer:
             OSError: the address cannot be bound.
         """
         settings = self._services.settings
-        server = Server(self._services, self._serve)
+        server = Server(self._services, self._handler)
         self._runner = web.ServerRunner(server, shutdown_timeout=settings.shutdown_timeout_s)
         await self._runner.setup()
         if settings.certificate is not None:
@@ -82,7 +87,7 @@ class HttpServer:
             response = problems.respond_raised(request, error)
         status, duration_s = response.status, time.perf_counter() - began
         if route is None:
-            known = method if method in _METHODS else "other"
+            known = method if method in METHODS else "other"
             self._counts.answered(known, UNKNOWN_ROUTE, status, duration_s)
         else:
             is_stream = not route.head and status < 300

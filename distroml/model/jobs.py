@@ -10,6 +10,7 @@ from distroml.model.incidents import Culprit, Incident
 from distroml.model.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
 from distroml.model.timesheets import Timesheet
+from distroml.model.traces import SpanContext, parse_traceparent
 from distroml.spec import JobSpec
 
 ENDURANCE_S = 300.0
@@ -123,6 +124,14 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     release: Release | None = None
     timesheet: Timesheet | None = None
     """Where its time went; None until it first changes."""
+    traceparent: str = ""
+    """The span of the request that submitted it; empty if that was not traced."""
+
+    @property
+    def span_context(self) -> SpanContext | None:
+        """The span that covers the whole job, if it has a trace."""
+        request = parse_traceparent(self.traceparent) if self.traceparent else None
+        return request.derived(self.run_id, "job") if request else None
 
     @property
     def project(self) -> str:

@@ -19,7 +19,7 @@ from distroml.node.endings import (
     raise_for_dead,
 )
 from distroml.node.registration import FAREWELL_TIMEOUT_S
-from distroml.node.tracing import trace_recoveries
+from distroml.node.tracing import start_tracing
 
 CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""
@@ -72,9 +72,7 @@ class Node(Composition):
         Returns the tasks without which this node must not go on.
         """
         self._wire()
-        traces = trace_recoveries(self.config, self.incarnation, self.replica, os.environ)
-        if traces is not None:
-            stack.push_async_callback(traces.close)
+        self._observe(stack)
         with directory_errors(self.config):
             await self.history.start()
         stack.push_async_callback(self.history.close)
@@ -140,6 +138,15 @@ class Node(Composition):
             *self.supervisor.tasks,
         )
         return {task for task in tasks if task is not None}
+
+    def _observe(self, stack: contextlib.AsyncExitStack) -> None:
+        """Start what traces and JSON logs need, if they are asked for."""
+        traces = start_tracing(self.config, self.incarnation, self.replica, os.environ)
+        if traces is not None:
+            stack.push_async_callback(traces.close)
+            self.http.observe(traces.begin_request)
+        elif self.config.settings.log_format == "json":
+            self.http.observe(None)
 
     async def _farewell(self) -> None:
         """On SIGTERM: leave the cluster and hand leadership over. The exit stack then stops the workers."""

@@ -4,6 +4,7 @@ incarnations."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -12,12 +13,13 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from distroml.config.checked import NodeConfig, load
-from distroml.config.sources import unknown_variables
+from distroml.config.sources import asks_for_json_logs, unknown_variables
 from distroml.consensus.raft_types import ConsensusError
 from distroml.errors import ConfigError
 from distroml.host import open_files
 from distroml.host.orphans import is_first_process, reap_orphans
 from distroml.node.endings import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.json_logs import JsonFormatter, log_as_json, usage_errors_logged
 from distroml.node.lifecycle import Node
 from distroml.node.log_lines import LogFormatter
 from distroml.node.registration import Reincarnate
@@ -26,7 +28,7 @@ from distroml.runtime.agent.identity import DataDirectory
 _log = logging.getLogger("distroml.node")
 
 
-async def _serve(config: NodeConfig) -> None:
+async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> None:
     stop = asyncio.Event()
 
     def ask_to_stop() -> None:
@@ -49,6 +51,8 @@ async def _serve(config: NodeConfig) -> None:
             try:
                 with directory_errors(config):
                     node = Node(config, directory.next_incarnation(at_least))
+                if json_log:
+                    json_log.state = node.services.state
                 await node.run(stop)
             except Reincarnate as again:
                 _log.warning("starting anew: %s", again)
@@ -68,20 +72,36 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Entry point of ``distroml-node``."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _leave_quietly)
+    argv = sys.argv[1:] if argv is None else argv
+    json_log = log_as_json() if asks_for_json_logs(argv, os.environ) else None
     try:
-        config = load(sys.argv[1:] if argv is None else argv, os.environ)
-        handler = logging.StreamHandler(sys.stderr)
-        handler.setFormatter(
-            LogFormatter(f"%(asctime)s %(levelname)-7s {config.name} %(name)s: %(message)s")
-        )
-        logging.basicConfig(level=config.settings.log_level.upper(), handlers=[handler])
+        with usage_errors_logged() if json_log else contextlib.nullcontext():
+            config = load(argv, os.environ)
+        if config.settings.log_format == "json":
+            json_log = json_log or log_as_json()
+            json_log.node = config.name
+        else:
+            _log_as_text(config.name)
+        logging.getLogger().setLevel(config.settings.log_level.upper())
         for warning in unknown_variables(os.environ):
             _log.warning("%s", warning)
         open_files.raise_limit()
-        asyncio.run(_serve(config))
+        asyncio.run(_serve(config, json_log))
     except ConfigError as error:
-        print(f"distroml-node: {error.detail}", file=sys.stderr)
-        sys.exit(error.exit_code)
+        _fail(error.detail, error.exit_code, json_log)
     except (NodeBroken, ConsensusError) as error:
-        print(f"distroml-node: {error}", file=sys.stderr)
-        sys.exit(1)
+        _fail(str(error), 1, json_log)
+
+
+def _log_as_text(node: str) -> None:
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(LogFormatter(f"%(asctime)s %(levelname)-7s {node} %(name)s: %(message)s"))
+    logging.basicConfig(handlers=[handler])
+
+
+def _fail(why: str, exit_code: int, json_log: JsonFormatter | None) -> NoReturn:
+    if json_log:
+        _log.critical("%s", why)
+    else:
+        print(f"distroml-node: {why}", file=sys.stderr)
+    sys.exit(exit_code)

@@ -1,4 +1,4 @@
-"""Whether incidents of this node become traces, and where those go: off unless ``otlp_endpoint`` is set."""
+"""Whether requests, jobs and incidents become traces, and where those go: off unless ``otlp_endpoint`` is set."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from distroml.config.checked import AS_OTEL_SAYS, NodeConfig
 from distroml.consensus.replica import Replica
 from distroml.errors import ConfigError
 from distroml.runtime.coordinator.incident_traces import IncidentWatch
+from distroml.runtime.coordinator.job_traces import JobWatch
 
 if TYPE_CHECKING:
     from distroml.node.otlp import TraceExport
@@ -23,10 +24,10 @@ EXTRA_HINT: Final = (
 )
 
 
-def trace_recoveries(
+def start_tracing(
     config: NodeConfig, incarnation: int, replica: Replica, environ: Mapping[str, str]
 ) -> TraceExport | None:
-    """Make a trace of each recovery from now on; None if tracing is off.
+    """Trace jobs and recoveries from now on; None if tracing is off.
 
     Args:
         environ: where the protocol is looked for; the SDK reads its other variables by itself.
@@ -46,6 +47,8 @@ def trace_recoveries(
     export = _open(endpoint, environ, resource)
     watch = IncidentWatch(config.name, incarnation, lambda: replica.state, export.send)
     replica.listen(watch.on_applied)
+    jobs = JobWatch(config.name, incarnation, lambda: replica.state, export.send_of_job)
+    replica.listen(jobs.on_applied)
     return export
 
 

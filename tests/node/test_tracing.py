@@ -7,13 +7,9 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from distroml.config.checked import load
 from distroml.consensus.replica import Replica
@@ -21,65 +17,12 @@ from distroml.errors import ConfigError
 from distroml.local_cluster import LocalCluster
 from distroml.node import otlp
 from distroml.node.otlp import TraceExport
-from distroml.node.tracing import trace_recoveries, traces_url
+from distroml.node.tracing import start_tracing, traces_url
 from distroml.runtime.coordinator.incident_traces import IncidentTrace, Span
 from tests.consensus.live import until
 from tests.integration.jobs import long_spec, until_step
+from tests.node.collector import Collector
 from tests.warm.client import warm
-
-WAIT_S = 20.0
-
-
-class Collector:
-    """A real HTTP server that decodes OTLP; while ``holds`` it answers nobody."""
-
-    def __init__(self) -> None:
-        self.requests: list[tuple[str, dict[str, str], ExportTraceServiceRequest]] = []
-        self.asked = threading.Event()
-        self.may_answer = threading.Event()
-        self.may_answer.set()
-        collector = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                body = self.rfile.read(int(self.headers["Content-Length"]))
-                collector.asked.set()
-                collector.may_answer.wait(WAIT_S)
-                decoded = ExportTraceServiceRequest.FromString(body)
-                collector.requests.append((self.path, dict(self.headers.items()), decoded))
-                self.send_response(200)
-                self.end_headers()
-
-            def log_message(self, *_: object) -> None: ...
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self._server.daemon_threads = True
-        self.url = f"http://127.0.0.1:{self._server.server_port}"
-        threading.Thread(target=self._server.serve_forever, daemon=True).start()
-
-    def close(self) -> None:
-        self.may_answer.set()
-        self._server.shutdown()
-        self._server.server_close()
-
-    @property
-    def spans(self) -> list:  # type: ignore[type-arg]
-        return [
-            span
-            for _, _, request in self.requests
-            for resource in request.resource_spans
-            for scope in resource.scope_spans
-            for span in scope.spans
-        ]
-
-
-@pytest.fixture
-def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
-    for name in [name for name in os.environ if name.startswith("OTEL_")]:
-        monkeypatch.delenv(name)
-    made = Collector()
-    yield made
-    made.close()
 
 
 def trace(number: int = 1, error: str = "") -> IncidentTrace:
@@ -148,7 +91,7 @@ def test_without_the_setting_there_is_no_export_and_nothing_is_imported() -> Non
     code = (
         "import sys, distroml.node.tracing as t; from distroml.config.checked import load;"
         "from distroml.consensus.replica import Replica;"
-        "assert t.trace_recoveries(load([], {}), 1, Replica(), {}) is None;"
+        "assert t.start_tracing(load([], {}), 1, Replica(), {}) is None;"
         "assert not [m for m in sys.modules if m.startswith('opentelemetry')]"
     )
     environ = os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
@@ -183,7 +126,7 @@ def test_what_opentelemetry_cannot_do_is_refused(
         monkeypatch.setenv(name, value)
     config = load(["--otlp-endpoint", "env"], {})
     with pytest.raises(ConfigError) as caught:
-        trace_recoveries(config, 1, Replica(), os.environ)
+        start_tracing(config, 1, Replica(), os.environ)
     assert told in caught.value.detail
 
 
@@ -217,7 +160,9 @@ async def test_a_killed_worker_leaves_one_trace_of_the_whole_stack(
     spans = collector.spans
     (root,) = [span for span in spans if span.name == "recovery"]
     phases = {span.name: span for span in spans if span.parent_span_id == root.span_id}
-    assert len(spans) == 1 + len(phases), "one node told it, once"
+    assert sum(span.trace_id == root.trace_id for span in spans) == 1 + len(phases), (
+        "one node told it, once"
+    )
     lasted_ms = {
         name: (span.end_time_unix_nano - span.start_time_unix_nano) / 1e6
         for name, span in phases.items()

@@ -46,7 +46,12 @@ def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> 
         initial=_initial(state, command.spec),
     )
     if state.level >= 5:
-        job = replace(job, submitted_by=_name_of(command.by), code_bytes=command.code_bytes)
+        job = replace(
+            job,
+            submitted_by=_name_of(command.by),
+            code_bytes=command.code_bytes,
+            traceparent=command.traceparent,
+        )
     return with_new_job(state, context, without_unnamed_gpus(state, job))
 
 

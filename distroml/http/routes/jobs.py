@@ -36,6 +36,7 @@ from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
 from distroml.http.routes.webhooks import check_receiver
 from distroml.http.server.connections import JsonResponse
+from distroml.http.server.observing import REQUEST_SPAN
 from distroml.http.table import (
     Access,
     Answer,
@@ -98,6 +99,7 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
         job_id=f"job-{secrets.token_hex(8)}",
         run_id=f"run-{secrets.token_hex(8)}",
         spec=named,
+        traceparent=call.request.get(REQUEST_SPAN, ""),
     )
     supported = not levels.refusal(state.level, command)
     if spec.webhook is not None and supported:

@@ -38,12 +38,11 @@ class Request(web.Request):
         if not isinstance(response, web.Response):
             # It is streamed, and its handler goes on. nginx would buffer some KiB first, unless it is told otherwise.
             self[problems.RESPONSE_BEGUN] = True
-            headers[problems.REQUEST_ID_HEADER] = problems.request_id_of(self)
             if response.content_length is None:
                 headers.setdefault("X-Accel-Buffering", "no")
         headers["X-DistroML-Node"] = services.name
         headers.setdefault(limits.INDEX_HEADER, str(services.state().index))
-        headers.setdefault(problems.REQUEST_ID_HEADER, problems.new_request_id())
+        headers.setdefault(problems.REQUEST_ID_HEADER, problems.request_id_of(self))
         headers.setdefault("X-Content-Type-Options", "nosniff")
         headers.setdefault(hdrs.CACHE_CONTROL, "no-store")
 
@@ -54,7 +53,7 @@ class Request(web.Request):
             f"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {size_bytes}\r\n"
             f"Date: {_date(int(time.time()))}\r\nServer: {SERVER_SOFTWARE}\r\n"
             f"X-DistroML-Node: {services.name}\r\nX-DistroML-Index: {services.state().index}\r\n"
-            f"X-Request-Id: {problems.new_request_id()}\r\n"
+            f"X-Request-Id: {self._state.get(problems.REQUEST_ID) or problems.new_request_id()}\r\n"
             "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n\r\n"
         ).encode()
 

@@ -7,6 +7,9 @@ from collections.abc import Iterable
 
 from distroml.http.table import Route
 
+METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
+"""Those that metrics and traces tell apart."""
+
 
 class Router:
     """A path without parameters wins; among the others, the first in the table."""

@@ -175,6 +175,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     result: ResultView | None
+    trace_id: Annotated[
+        str | None, Meta(description="of its OpenTelemetry trace; null if it has none")
+    ] = None
     spec: JobSpec
 
 
@@ -220,7 +223,7 @@ def job_view(
     mine = _facts_of_job(job, facts)
     step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
     total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
-    saved, labels = job.newest_checkpoint(), job.labels
+    saved, labels, span = job.newest_checkpoint(), job.labels, job.span_context
     metrics = with_result(job, newest.values)
     return JobView(
         job_id=job.job_id,
@@ -256,6 +259,7 @@ def job_view(
         metrics=metrics,
         not_finite=not_finite(metrics),
         result=_result_view(job),
+        trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         spec=job.spec,
     )
 

@@ -203,6 +203,7 @@ def worker_plan(
         blob_dir=str(settings.blob_dir),
         environments_dir=str(settings.data_dir / "environments"),
         secrets_dir=str(directory_of(settings.secrets_root, job.project)),
+        traceparent=span.traceparent if (span := job.span_context) else "",
     )
 
 

@@ -23,6 +23,7 @@ import msgspec
 
 from distroml.host import open_files
 from distroml.levels import FIRST, NEWEST, as_of, beyond, sparing
+from distroml.model.traces import TRACEPARENT
 from distroml.runtime.agent.other_versions import end_other_versions
 from distroml.runtime.control.forkserver_messages import (
     Close,
@@ -177,6 +178,8 @@ class Spawner:
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         env = {} if plan.spec.script else variables_of(plan.spec.env)
+        if plan.traceparent:  # a script inherits it from its worker
+            env.setdefault(TRACEPARENT, plan.traceparent)
         if self._level < NEWEST:  # an earlier version started it, which knows fewer fields
             plan = msgspec.structs.replace(plan, spec=sparing(_up_to(self._level, plan.spec)))
         spawn = Spawn(plan=plan, env=env)
@@ -346,7 +349,9 @@ def _up_to(level: int, spec: JobSpec) -> JobSpec:
 def _sealed(spawn: Spawn, path: Path) -> Spawn:
     """Put a message into a file, and return one without the job's specification and secrets."""
     path.write_bytes(msgspec.msgpack.encode(spawn))
-    bare = msgspec.structs.replace(spawn.plan, spec=JobSpec(), secrets={}, join=None)
+    bare = msgspec.structs.replace(
+        spawn.plan, spec=JobSpec(), secrets={}, join=None, traceparent=""
+    )
     return Spawn(plan=bare, sealed=str(path))
 
 

@@ -109,6 +109,8 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     """Directories of the control groups that limit it."""
     sandbox: Sandbox | None = None
     """None: it runs as the node's user."""
+    traceparent: str = ""
+    """The job's span, not a generation's: the process may outlive those."""
 
     def store_for(self, name: str) -> str:
         """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""

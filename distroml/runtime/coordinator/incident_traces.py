@@ -9,7 +9,6 @@ follow from the run and the incident's number: should two nodes ever make the sa
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -18,6 +17,7 @@ from msgspec import Struct
 from distroml.commands import Entry, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.model import Event, Incident, Job, JobStatus
+from distroml.model.traces import SpanContext, derived_id
 
 ROOT_NAME: Final = "recovery"
 AttributeValue = str | int | float | bool | tuple[int, ...]
@@ -32,6 +32,8 @@ class Span(Struct, frozen=True):
     began_at: float
     ended_at: float
     attributes: Mapping[str, AttributeValue] = {}
+    links: tuple[SpanContext, ...] = ()
+    """Related spans of other traces."""
 
 
 class IncidentTrace(Struct, frozen=True):
@@ -99,9 +101,10 @@ def trace_of(job: Job, incident: Incident) -> IncidentTrace:
     ended_at = max([ended.at, incident.observed_at, *(end for _, end in phases.values())])
     root = _span(job, incident, ROOT_NAME, incident.observed_at, ended_at)
     attributes = _attributes(job, incident) | {"distroml.incident.outcome": ended.outcome}
+    links = (context,) if (context := job.span_context) else ()
     return IncidentTrace(
-        trace_id=_id(16, job.run_id, incident.number),
-        root=Span(root.name, root.span_id, root.began_at, root.ended_at, attributes),
+        trace_id=derived_id(16, job.run_id, incident.number),
+        root=Span(root.name, root.span_id, root.began_at, root.ended_at, attributes, links),
         phases=tuple(_span(job, incident, name, *span) for name, span in phases.items()),
         error=ended.error,
     )
@@ -152,10 +155,4 @@ def _attributes(job: Job, incident: Incident) -> dict[str, AttributeValue]:
 
 
 def _span(job: Job, incident: Incident, name: str, began_at: float, ended_at: float) -> Span:
-    return Span(name, _id(8, job.run_id, incident.number, name), began_at, ended_at)
-
-
-def _id(size_bytes: int, *of: object) -> int:
-    """Never 0, which OpenTelemetry takes for no id."""
-    digest = hashlib.sha256("/".join(map(str, of)).encode()).digest()
-    return int.from_bytes(digest[:size_bytes], "big") or 1
+    return Span(name, derived_id(8, job.run_id, incident.number, name), began_at, ended_at)

@@ -1,0 +1,114 @@
+"""What traces and JSON logs learn of a request. A node that has neither does not come through here."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Final, Protocol
+
+from aiohttp import hdrs, web
+
+from distroml import tokens
+from distroml.http.problems import request_id_of
+from distroml.http.server.addresses import client_address
+from distroml.http.server.connections import Request
+from distroml.http.server.router import METHODS, Router
+from distroml.http.services import Services
+from distroml.http.table import Route
+from distroml.model.traces import SpanContext
+from distroml.printable import printable
+
+MAX_ATTRIBUTE_CHARACTERS: Final = 256
+REQUEST_SPAN: Final = web.RequestKey("request_span", str)
+"""The ``traceparent`` of a traced request's own span."""
+REQUEST_IDS: Final[ContextVar[dict[str, str]]] = ContextVar("request_ids")
+"""The ids of the request that is being served, for its log lines."""
+
+
+class RequestSpan(Protocol):
+    """A span that has begun."""
+
+    @property
+    def context(self) -> SpanContext | None: ...
+    def end(self, status: int | None) -> None:
+        """``status`` is None if the connection ended without an answer."""
+
+
+BeginSpan = Callable[[str, dict[str, str], dict[str, str]], RequestSpan]
+"""Takes a name, attributes, and the caller's trace headers."""
+
+
+class Observer:
+    """Wraps a server's handler.
+
+    Args:
+        begin_span: None if tracing is off.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        router: Router,
+        handler: Callable[[Request], Awaitable[web.StreamResponse]],
+        begin_span: BeginSpan | None,
+    ) -> None:
+        self._services, self._router = services, router
+        self._handler, self._begin_span = handler, begin_span
+
+    async def serve(self, request: Request) -> web.StreamResponse:
+        route, path = self._router.find(request.method, request.rel_url.path_safe)
+        ids = {"request_id": request_id_of(request)}
+        if path.get("job_id") in self._services.state().jobs:
+            ids["job_id"] = path["job_id"]
+        span, status = self._begin(route, request, ids), None
+        if span and (context := span.context):
+            request[REQUEST_SPAN] = context.traceparent
+            ids |= context.hex_ids
+        REQUEST_IDS.set(ids)
+        try:
+            response = await self._handler(request)
+            status = response.status
+            return response
+        finally:
+            ids.clear()  # tasks that the request has started keep its context, and may outlive it
+            if span:
+                span.end(status)
+
+    def _begin(
+        self, route: Route | None, request: Request, ids: dict[str, str]
+    ) -> RequestSpan | None:
+        is_probe = route is not None and (route.probe or not route.rate_limited)
+        if self._begin_span is None or is_probe:
+            return None
+        method = request.method if request.method in METHODS else "HTTP"
+        carrier = {
+            name: ",".join(request.headers.getall(name))
+            for name in ("traceparent", "tracestate")
+            if name in request.headers
+        }
+        name = f"{method} {route.path}" if route else method
+        return self._begin_span(name, self._attributes(route, request, ids), carrier)
+
+    def _attributes(
+        self, route: Route | None, request: Request, ids: dict[str, str]
+    ) -> dict[str, str]:
+        """By OpenTelemetry's semantic conventions. Queries and unknown paths may hold anything, so they are left out."""
+        hops = request.headers.getall(hdrs.X_FORWARDED_FOR, ())
+        proxies = self._services.settings.trusted_proxies
+        known = {
+            "http.request.method": request.method if request.method in METHODS else "_OTHER",
+            "http.route": route.path if route else "",
+            "url.path": _harmless(request.rel_url.path_safe) if route else "",
+            "url.scheme": request.scheme,
+            "network.protocol.version": "{}.{}".format(*request.version),
+            "client.address": client_address(request.remote or "", hops, proxies),
+            "user_agent.original": _harmless(request.headers.get(hdrs.USER_AGENT, "")),
+            "distroml.request.id": ids["request_id"],
+            "distroml.job.id": ids.get("job_id"),
+        }
+        return {name: value for name, value in known.items() if value}
+
+
+def _harmless(text: str) -> str:
+    """People paste a token where its id belongs, and bytes that are not UTF-8 cannot be exported."""
+    return printable(tokens.redacted(text)[:MAX_ATTRIBUTE_CHARACTERS])
