@@ -97,7 +97,8 @@ class Agent:
             )
             for rank in ranks
         )
-        self.report = replace(self.report, workers=workers)
+        others = (fact for fact in self.report.workers if fact.job_id != job_id)
+        self.report = replace(self.report, workers=(*others, *workers))
 
     def send_report(self) -> bool:
         """The next one, in which each worker has completed a step more."""

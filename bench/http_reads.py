@@ -18,6 +18,7 @@ from bench.http_load import closed_loop, get
 from bench.parts import Bench, Part, Say, run_parts
 from bench.players import playing
 from bench.processes import exact_cpu_s
+from bench.running_jobs import running_jobs
 from bench.table import Aim, Row, compare
 from distroml.local_cluster import LocalCluster
 
@@ -33,6 +34,7 @@ class Scale(Struct, frozen=True, kw_only=True):
     runs: int
     seconds: float
     jobs: int
+    running_jobs: int = 50
 
 
 FULL = Scale(runs=21, seconds=0.4, jobs=1000)
@@ -50,33 +52,55 @@ class _Server(Struct, frozen=True):
         return len(load.latencies_s) / (exact_cpu_s(self.pid) - before_s)
 
 
+class _Case(Struct, frozen=True):
+    what: str
+    paths: list[str]
+    aim: Aim | None
+    note: str
+
+
 async def _measure(bench: Bench[Scale], *, auth: bool) -> list[Row]:
     arguments = _LIMITS_OUT_OF_REACH if auth else ()
-    async with (
-        LocalCluster(bench.directory, nodes=1, slots=0, auth=auth, arguments=arguments) as cluster,
-        playing("bare_http_process", (), bench.directory / "bare.log") as player,
-    ):
-        node, bare = cluster.nodes["a"], _Server(*await player.ask("serve"))
-        ours = _Server(node.pid or 0, urlsplit(node.url).port or 0)
+    async with LocalCluster(
+        bench.directory, nodes=1, slots=0, auth=auth, arguments=arguments
+    ) as cluster:
+        node = cluster.nodes["a"]
         token, jobs = await _prepare(cluster, bench.scale.jobs)
-        how = "with a member's token" if auth else "without accounts"
-        cases = (
-            ("/health", ["/health"], AIM, "public: no token is checked" if auth else ""),
-            ("a job", jobs[:1], AIM, "queued; its answer is kept while it does not change"),
-            (f"{len(jobs)} jobs in turn", jobs, None, "each answer is made anew"),
+        return await _compare(
+            bench,
+            _Server(node.pid or 0, urlsplit(node.url).port or 0),
+            token,
+            _Case("/health", ["/health"], AIM, "public: no token is checked" if auth else ""),
+            _Case("a job", jobs[:1], AIM, "queued; its answer is kept while it does not change"),
+            _Case(f"{len(jobs)} jobs in turn", jobs, AIM, "ended; their answers are kept too"),
         )
-        rows = []
-        for what, paths, aim, note in cases:
-            bench.say(f"GET {what} {how}")
-            requests = itertools.cycle([get(path, token) for path in paths])
+
+
+async def _measure_running(bench: Bench[Scale]) -> list[Row]:
+    count = bench.scale.running_jobs
+    async with running_jobs(bench.directory, count, *_LIMITS_OUT_OF_REACH) as node:
+        paths = [f"/api/jobs/{job_id}" for job_id in node.job_ids]
+        case = _Case(f"{count} running jobs in turn", paths, None, "coordinating them counts too")
+        return await _compare(bench, _Server(node.pid, node.port), node.token, case)
+
+
+async def _compare(bench: Bench[Scale], ours: _Server, token: str, *cases: _Case) -> list[Row]:
+    how = "with a member's token" if token else "without accounts"
+    rows = []
+    async with playing("bare_http_process", (), bench.directory / "bare.log") as player:
+        bare = _Server(*await player.ask("serve"))
+        for case in cases:
+            name = f"GET {case.what} {how}"
+            bench.say(name)
+            requests = itertools.cycle([get(path, token) for path in case.paths])
             bare_requests = itertools.repeat(get("/health", token))
             own, other = [], []
             for _ in range(bench.scale.runs):
                 own.append(await ours.rate(requests, bench.scale.seconds))
                 other.append(await bare.rate(bare_requests, bench.scale.seconds))
-            row = partial(compare, f"GET {what} {how}", "1/cpu s", "higher", aim=aim, note=note)
+            row = partial(compare, name, "1/cpu s", "higher", aim=case.aim, note=case.note)
             rows.append(row(ours=own, peer_name="bare aiohttp", peer=other))
-        return rows
+    return rows
 
 
 async def _prepare(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
@@ -98,6 +122,7 @@ async def _prepare(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
 PARTS: dict[str, Part[Scale]] = {
     "open": partial(_measure, auth=False),
     "tokens": partial(_measure, auth=True),
+    "running": _measure_running,
 }
 
 
