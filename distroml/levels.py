@@ -35,7 +35,7 @@ BROUGHT: Final[dict[int, str]] = {
     "file, and stopping a job that recovers",
     3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
     4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
-    5: "accounts, projects with quotas, pausing, tags, webhooks, and groups of workers that others start",
+    5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -71,6 +71,7 @@ COMMANDS: Final[dict[str, int]] = {
     "EndDelivery": 5,
     "LabelJob": 5,
     "PurgeJobs": 5,
+    "RecordTracking": 5,
 }
 """Commands that are newer than the first level."""
 
@@ -129,6 +130,8 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.webhook": 5,
     "ClusterState.notifications": 5,
     "JobSpec.params": 5,
+    "JobSpec.tracking": 5,
+    "Job.trackers": 5,
     "Outcome.job_ids": 5,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""

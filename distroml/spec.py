@@ -30,6 +30,7 @@ from distroml.spec_errors import (
     wrong_syntax,
 )
 from distroml.text.values import make_whole
+from distroml.tracking import Tracking
 from distroml.webhooks import WebhookUrl
 
 MAX_WORKERS = 1024
@@ -471,6 +472,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     group: Group = ""
     params: Params = {}
     webhook: WebhookUrl | None = None
+    tracking: Tracking | None = None
 
     @property
     def saves(self) -> bool:

@@ -13,6 +13,7 @@ from distroml.misspelt import field_types
 from distroml.spec_scripts import check_script
 from distroml.store_urls import parse_store
 from distroml.text.lookalikes import lookalike
+from distroml.tracking import check_tracking
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -99,6 +100,7 @@ def value_types(kind: type[Struct], *, has_program: bool) -> dict[str, type]:
 def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
     check_script(spec)
+    check_tracking(spec.tracking)
     if spec.script is not None:
         _check_store(spec)
         _check_workers(spec)

@@ -86,7 +86,7 @@ def _wrong_option(document: Any, parent: str) -> str:
 
 def _given(document: Any, field: str | None) -> str | int | float | None:
     """A short plain value at a dotted path; None where there is none, and where it may hold a credential."""
-    if field is None or field == "checkpointing.store":
+    if field is None or field == "checkpointing.store" or field.startswith("tracking"):
         return None
     for name in field.split("."):
         document = document.get(name) if isinstance(document, dict) else None

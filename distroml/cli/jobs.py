@@ -15,6 +15,7 @@ from distroml.cli.context import (
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.progress import standby
 from distroml.cli.terminal import note, say
+from distroml.cli.tracking import show_trackers
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.client.sizes import size
@@ -98,6 +99,7 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
         say(f"{name:<12} {value}")
     say(f"{'created':<12} {local_time(found.get('created_at'))}")
     show_labels(found)
+    show_trackers(found)
     for name, value in _result(found):
         say(f"{'result':<12} {name}: {value}")
     if workers := found.get("workers"):

@@ -14,6 +14,7 @@ from distroml.cli.context import Ctx, print_json, print_json_line
 from distroml.cli.logs import follow_script
 from distroml.cli.specfile import read_spec
 from distroml.cli.terminal import note, say
+from distroml.cli.tracking import tracking_fields
 from distroml.cli.watch import watch_job
 from distroml.client import AsyncClient, Json
 from distroml.client.submission import Submission, prepare
@@ -38,6 +39,7 @@ def submit(
     group: str | None = None,
     notes: str | None = None,
     webhook: str | None = None,
+    track: Repeated = None,
     code: str | None = None,
     no_code: Switch = False,
     env: Repeated = None,
@@ -69,6 +71,7 @@ def submit(
         group: a name that related jobs share.
         notes: free text about the job.
         webhook: URL that is told when the job ends, fails or recovers.
+        track: mlflow=URL, wandb=PROJECT or tensorboard=DIRECTORY, which follows the job; may be repeated.
         code: directory that goes along; default for a script: the current one.
         no_code: send no files; the nodes have the script.
         env: NAME=value for the workers, or NAME for the value that it has here; may be repeated.
@@ -109,7 +112,7 @@ def submit(
         "standby": standby,
     }
     fields: Json = {path: value for path, value in options.items() if value is not None}
-    fields |= _variables(env or ()) | _code(code, no_code=no_code)
+    fields |= _variables(env or ()) | _code(code, no_code=no_code) | tracking_fields(track or ())
     document = read_spec(spec, overrides or (), fields, tag or ())
     submission = prepare(document, Path(spec or "").parent)
     for line in submission.notes:

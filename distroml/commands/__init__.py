@@ -49,6 +49,7 @@ from distroml.commands.jobs import (
 )
 from distroml.commands.pausing import PausingCommand
 from distroml.commands.projects import ProjectCommand
+from distroml.commands.tracking import RecordTracking
 from distroml.commands.webhooks import WebhookCommand
 from distroml.commands.worker_groups import WorkerGroupCommand
 
@@ -106,6 +107,7 @@ AnyCommand = (
     | WebhookCommand
     | HousekeepingCommand
     | WorkerGroupCommand
+    | RecordTracking
 )
 
 

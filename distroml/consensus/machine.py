@@ -27,6 +27,7 @@ from distroml.consensus.handlers import (
     nodes,
     pausing,
     projects,
+    tracking,
     webhooks,
     worker_groups,
 )
@@ -153,4 +154,5 @@ _HANDLERS: Final[Handlers] = {
     **pausing.HANDLERS,
     **webhooks.HANDLERS,
     **housekeeping.HANDLERS,
+    **tracking.HANDLERS,
 }

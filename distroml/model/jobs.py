@@ -12,6 +12,7 @@ from distroml.model.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
 from distroml.model.timesheets import Timesheet
 from distroml.model.traces import SpanContext, parse_traceparent
 from distroml.spec import JobSpec
+from distroml.tracking import Progress
 
 ENDURANCE_S = 300.0
 """A generation of a script that ran for this long has made progress."""
@@ -132,6 +133,9 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """The span that covers the whole job, if it has a trace."""
         request = parse_traceparent(self.traceparent) if self.traceparent else None
         return request.derived(self.run_id, "job") if request else None
+
+    trackers: dict[str, Progress] = {}
+    """How far each tracker of its specification has come."""
 
     @property
     def project(self) -> str:

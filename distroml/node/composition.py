@@ -27,6 +27,7 @@ from distroml.consensus.raft_types import EntryTooLarge, NotLeader, Overloaded
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.http.app import HttpServer
+from distroml.http.experiments.params import params_of
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
 from distroml.node.checkpoint_files import CheckpointFiles
@@ -54,6 +55,9 @@ from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
+from distroml.runtime.tracking.follower import Sources
+from distroml.runtime.tracking.opening import Sinks
+from distroml.runtime.tracking.service import TrackingService
 from distroml.runtime.worker_groups.heartbeats import Heartbeats
 
 CONFIRM_TIMEOUT_S = 5.0
@@ -274,6 +278,17 @@ class Composition:
                 comparison=self.comparison,
                 notifier=self.notifier,
             )
+        )
+        self.tracking = TrackingService(
+            Sources(
+                state=lambda: self.replica.state,
+                propose=self.proposer.propose,
+                history=self.history,
+                caught_up=self.services.history.caught_up,
+                sinks=Sinks(config.name, config.secrets_dir, params_of),
+                clock=clock.now,
+            ),
+            leads=lambda: self.raft.is_leader and self.registration.done,
         )
         self.accounts = NodeAccounts(
             self.services, config.data_dir, auth=config.auth, token_file=config.admin_token_file

@@ -114,6 +114,8 @@ class Node(Composition):
         stack.callback(heartbeats.cancel)
         accounts = asyncio.create_task(self.accounts.run(), name="accounts")
         stack.callback(accounts.cancel)
+        tracking = asyncio.create_task(self.tracking.run(), name="tracking")
+        stack.callback(tracking.cancel)
         _log.info(
             "node %s, incarnation %d: API %s, %d slots, data in %s",
             self.config.name,
@@ -127,6 +129,7 @@ class Node(Composition):
             converge,
             heartbeats,
             accounts,
+            tracking,
             self.reporter.task,
             self.doors.task,
             self.coordinator.task,

@@ -44,6 +44,7 @@ from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.test_folders import commit_folder
 from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.test_projects import PROJECT_COMMANDS
+from tests.consensus.test_tracking import TRACKING_COMMANDS
 from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
 from tests.consensus.test_worker_groups import WORKER_GROUP_COMMANDS
 
@@ -881,6 +882,7 @@ COMMANDS = st.one_of(
     PROJECT_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
+    TRACKING_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
         lambda j, lenient: c.CancelJob(job_id=j, reason="r", if_active=lenient), _JOB, st.booleans()

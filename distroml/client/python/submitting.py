@@ -29,7 +29,7 @@ _Result = TypeVar("_Result")
 
 Script = str | os.PathLike[str]
 """A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
-_FUNCTION_FIRST = frozenset({"project", "tags", "notes", "group", "webhook"})
+_FUNCTION_FIRST = frozenset({"project", "tags", "notes", "group", "webhook", "tracking"})
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
 
 
@@ -57,6 +57,7 @@ class Options(TypedDict, total=False):
     notes: str
     group: str
     webhook: str
+    tracking: Mapping[str, Mapping[str, str]]
     url: str | Sequence[str]
     """The nodes to ask; default: ``DISTROML_URL``."""
     quiet: bool
@@ -82,7 +83,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group and webhook, unless the function takes them.
+            So are project, tags, notes, group, webhook and tracking, unless the function takes them.
             Other keywords are arguments of the function.
 
     Raises:

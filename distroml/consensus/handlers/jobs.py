@@ -25,6 +25,7 @@ from distroml.consensus.handlers.change import (
 from distroml.consensus.state import MAX_JOBS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
 from distroml.spec import JobSpec
+from distroml.tracking import Progress, targets_of
 
 S = JobStatus
 
@@ -44,6 +45,7 @@ def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> 
         submit_index=context.index,
         change_index=context.index,
         initial=_initial(state, command.spec),
+        trackers=dict.fromkeys(targets_of(command.spec.tracking), Progress()),
     )
     if state.level >= 5:
         job = replace(

@@ -72,21 +72,23 @@ def secrets_of(plan: WorkerPlan) -> dict[str, str]:
     """
     for name in plan.spec.secrets:
         if name not in plan.secrets:
-            raise InvalidSpec(f"secrets: {_why_missing(plan, name)}.", field="secrets")
+            why = why_missing(plan.node, plan.spec.project, Path(plan.secrets_dir), name)
+            raise InvalidSpec(f"secrets: {why}.", field="secrets")
     return {name: plan.secrets[name] for name in plan.spec.secrets}
 
 
-def _why_missing(plan: WorkerPlan, name: str) -> str:
-    file = _file_of(Path(plan.secrets_dir), name)
+def why_missing(node: str, project: str, directory: Path, name: str) -> str:
+    """Why a secret was not found in its project's ``directory``, and what to do."""
+    file = _file_of(directory, name)
     try:
         if os.path.lexists(file):
             _checked(_read(file))
     except (OSError, Unreadable) as error:
         why = error.strerror if isinstance(error, OSError) else error
-        return f"node '{plan.node}' cannot use its secret {name}: {why}. Correct the file {file}"
-    if plan.spec.project != DEFAULT_PROJECT:
-        return f"node '{plan.node}' has no secret {name} for project '{plan.spec.project}'. Put it into the file {file}"
-    return f"node '{plan.node}' has no secret {name}. Start the node with {PREFIX}{name}, or put it into the file {file}"
+        return f"node '{node}' cannot use its secret {name}: {why}. Correct the file {file}"
+    if project != DEFAULT_PROJECT:
+        return f"node '{node}' has no secret {name} for project '{project}'. Put it into the file {file}"
+    return f"node '{node}' has no secret {name}. Start the node with {PREFIX}{name}, or put it into the file {file}"
 
 
 def _bare(variable: str) -> str:

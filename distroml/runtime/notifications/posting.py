@@ -25,7 +25,7 @@ class Attempt(NamedTuple):
     retry_after_s: float = 0.0
 
 
-class _Sockets:
+class AllowedSockets:
     """Makes sockets for allowed addresses only.
 
     The address is judged where it is used: a name that is looked up twice may give another one the second time.
@@ -52,7 +52,7 @@ async def post(
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> Attempt:
     """Send it once: through no proxy and along no redirect, since those could lead anywhere."""
-    body, sockets = body_of(delivery), _Sockets(allowed)
+    body, sockets = body_of(delivery), AllowedSockets(allowed)
     try:
         url = checked_url(delivery.url, allowed)
         async with (
@@ -70,7 +70,7 @@ async def post(
         return Attempt(DeliveryStatus.PENDING, f"no answer within {timeout_s:g} s")
     except (aiohttp.ClientError, OSError, ValueError) as error:
         refusal = None if sockets.made else sockets.refusal
-        return Attempt(DeliveryStatus.PENDING, refusal or _cause(error))
+        return Attempt(DeliveryStatus.PENDING, refusal or cause_of(error))
 
 
 def _answered(status: int, retry_after: str) -> Attempt:
@@ -86,7 +86,7 @@ def _answered(status: int, retry_after: str) -> Attempt:
     )
 
 
-def _cause(error: Exception) -> str:
+def cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return (
             "its certificate is not trusted; SSL_CERT_FILE of the nodes says which authorities are"

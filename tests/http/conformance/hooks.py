@@ -9,7 +9,7 @@ from typing import Any
 import schemathesis
 
 GIVEN = json.loads(os.environ["CONFORMANCE_GIVEN"])
-_PLACES = {"store": "local", "stores": [], "add": []}
+_PLACES = {"store": "local", "stores": [], "add": [], "tracking": None}
 """What stands in for generated places. With no destination added, the node refuses every URL of a webhook."""
 
 

@@ -10,10 +10,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from distroml.runtime.history.tfrecords import FOOTER, HEADER, checksum
 from distroml.runtime.script.metrics import MAX_STEP
-
-HEADER: Final = struct.Struct("<QI")
-FOOTER: Final = struct.Struct("<I")
 
 _VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
 _MAX_VARINT_BYTES = 10
@@ -23,9 +21,6 @@ _VALUE_TAG, _VALUE_SIMPLE, _VALUE_TENSOR = 1, 2, 8
 _TENSOR_DTYPE, _TENSOR_SHAPE, _TENSOR_CONTENT = 1, 2, 4
 _FIELD_OF_DTYPE: Final[dict[object, int]] = {1: 5, 2: 6}
 """``float_val`` for ``DT_FLOAT``, ``double_val`` for ``DT_DOUBLE``."""
-_CASTAGNOLI = 0x82F63B78
-_CRC_MASK = 0xA282EAD8
-_ALL_BITS = 0xFFFFFFFF
 
 
 class Damaged(Exception):
@@ -65,15 +60,6 @@ def decode_event(body: bytes) -> Event | None:
     if FOOTER.pack(checksum(data)) != body[-FOOTER.size :]:
         raise Damaged("an event does not fit its checksum")
     return Event(_float(event.get(_EVENT_WALL_TIME)) or 0.0, step, scalars)
-
-
-def checksum(data: bytes) -> int:
-    """CRC-32C, masked as TFRecords have it."""
-    crc = _ALL_BITS
-    for byte in data:
-        crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
-    crc ^= _ALL_BITS
-    return ((crc >> 15 | crc << 17) + _CRC_MASK) & _ALL_BITS
 
 
 def _scalars(summary: int | bytes) -> Iterator[tuple[str, float]]:
@@ -133,12 +119,3 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return number, at + index + 1
     raise Damaged("a number has no end")
-
-
-def _crc_of_byte(crc: int) -> int:
-    for _ in range(8):
-        crc = (crc >> 1) ^ (_CASTAGNOLI if crc & 1 else 0)
-    return crc
-
-
-_CRC_TABLE: Final = tuple(map(_crc_of_byte, range(256)))

@@ -11,9 +11,9 @@ from itertools import islice
 from pathlib import Path
 
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
+from distroml.runtime.history.tfrecords import HEADER
 from distroml.runtime.script.metrics import Reading
 from distroml.runtime.script.metrics.event_format import (
-    HEADER,
     Damaged,
     Event,
     body_size,

@@ -1,0 +1,31 @@
+"""The leader records how far the trackers of a job have come."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.commands.tracking import RecordTracking
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, find_job, updated
+from distroml.consensus.state import ClusterState
+from distroml.tracking import joined
+
+
+def _record_tracking(state: ClusterState, context: Context, command: RecordTracking) -> Change:
+    job = find_job(state, command.job_id)
+    before, after = job.trackers.get(command.tracker), command.progress
+    if before is None or before.status.is_terminal or after.revision != before.revision + 1:
+        raise Refused(
+            "conflict",
+            f"{command.tracker} of job '{job.job_id}' does not expect revision {after.revision}",
+        )
+    sent = before.sent if after.batch == before.batch else joined(before.sent, before.batch)
+    after = replace(after, sent=() if after.status.is_terminal else sent)
+    # The job keeps its stamp: timeouts and the order of eviction go by its last real change.
+    stamp = replace(context, index=job.change_index, at=job.changed_at)
+    trackers = {**job.trackers, command.tracker: after}
+    return Change(updated(state, job, stamp, trackers=trackers), job_id=job.job_id)
+
+
+HANDLERS: Final[Handlers] = {RecordTracking: _record_tracking}

@@ -1,0 +1,105 @@
+"""JSON requests to a tracker's server: to allowed addresses only, through no proxy and along no redirect."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+import aiohttp
+import msgspec
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.control.masking import Mask
+from distroml.runtime.notifications.posting import AllowedSockets, cause_of
+from distroml.runtime.tracking.sink import TrackerError
+
+ANSWER_TIMEOUT_S = 30.0
+MAX_ANSWER_BYTES = 4 * 1024 * 1024
+
+_Answer = TypeVar("_Answer")
+
+
+class Missing(TrackerError):
+    """The server has answered 404."""
+
+
+class Reply(msgspec.Struct):
+    """Any JSON object, with what MLflow, W&B and GraphQL say in it about a failure."""
+
+    message: str = ""
+    error: str | None = None
+    errors: list[Reply] | None = None
+
+    @property
+    def complaint(self) -> str:
+        return self.errors[0].message if self.errors else self.error or self.message
+
+
+class Server:
+    """A session with one server; ``close`` ends it.
+
+    Args:
+        secret: the password of ``username``, or a bearer token without one; empty: no credentials.
+    """
+
+    def __init__(self, url: str, allowed: Sequence[str], username: str, secret: str) -> None:
+        self.url = url.rstrip("/")
+        basic = base64.b64encode(f"{username}:{secret}".encode()).decode()
+        headers = {"Authorization": f"Basic {basic}" if username else f"Bearer {secret}"}
+        self._mask = Mask([secret, basic] if secret else [])
+        self._sockets = AllowedSockets(allowed)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(socket_factory=self._sockets),
+            timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S),
+            headers=headers if secret else None,
+        )
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def get(self, path: str, query: Mapping[str, str], kind: type[_Answer]) -> _Answer:
+        return self._decoded(*await self._request("GET", path, params=query), kind)
+
+    async def post(self, path: str, body: object, kind: type[_Answer]) -> _Answer:
+        return self._decoded(*await self._request("POST", path, json=body), kind)
+
+    async def _request(self, method: str, path: str, **content: Any) -> tuple[int, bytes]:
+        try:
+            async with self._session.request(
+                method, self.url + path, allow_redirects=False, **content
+            ) as response:
+                body = bytearray()
+                async for chunk in response.content.iter_any():
+                    body += chunk
+                    if len(body) > MAX_ANSWER_BYTES:
+                        raise TrackerError(f"{self.url} answered over {MAX_ANSWER_BYTES} bytes")
+                return response.status, bytes(body)
+        except TimeoutError:
+            raise TrackerError(f"{self.url}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            refusal = None if self._sockets.made else self._sockets.refusal
+            raise TrackerError(f"{self.url}: {refusal or cause_of(error)}") from None
+
+    def _decoded(self, status: int, body: bytes, kind: type[_Answer]) -> _Answer:
+        complaint = ""
+        try:
+            reply = msgspec.json.decode(body or b"{}", type=Reply)
+            complaint = self._mask.text(reply.complaint)
+            if status == HTTPStatus.OK and not reply.errors:
+                return msgspec.json.decode(body or b"{}", type=kind)
+        except UNDECODABLE:
+            pass
+        text = "; ".join(
+            filter(None, (f"{self.url} answered {status}", complaint, _advice(status)))
+        )
+        raise Missing(text) if status == HTTPStatus.NOT_FOUND else TrackerError(text)
+
+
+def _advice(status: int) -> str:
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        return "check the secret that 'tracking' names, and its rights"
+    if status < HTTPStatus.MULTIPLE_CHOICES:
+        return "that is not what this tracker answers when it succeeds"
+    return "redirects are not followed" if status < HTTPStatus.BAD_REQUEST else ""

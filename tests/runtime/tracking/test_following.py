@@ -1,0 +1,179 @@
+"""Each step reaches a tracker once, and what goes wrong is said."""
+
+import asyncio
+import random
+
+import pytest
+from aiohttp import web
+
+from distroml.commands import CancelJob
+from distroml.runtime.history.limits import HistoryLimits
+from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.tracking import rows, service
+from distroml.runtime.tracking.follower import GIVE_UP_S, RECORDS_TIMEOUT_S
+from distroml.tracking import TrackerStatus, Tracking, Wandb
+from tests.builders import submit
+from tests.runtime.tracking.rig import RUN, Rig, constant
+from tests.runtime.tracking.wandb_server import KEY, WandbServer
+
+
+@pytest.fixture
+async def server():
+    async with WandbServer() as started:
+        yield started
+
+
+@pytest.fixture
+def rig(tmp_path, server):
+    return Rig(tmp_path, Wandb(project="p", url=server.address))
+
+
+def away():
+    return web.Response(status=503)
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_each_step_arrives_once_under_random_faults(rig, server, seed, monkeypatch):
+    monkeypatch.setattr(rows, "BATCH_BYTES", 1000)
+    draw, step, generation, made = random.Random(seed), 1, 1, set()
+    rig.loses = lambda command: draw.random() < 0.2
+    for _ in range(30):
+        if draw.random() < 0.2:
+            step, generation = draw.randint(1, step), generation + 1
+        if draw.random() < 0.3:
+            rig.change_leader()
+        steps = range(step, step := step + draw.randint(1, 15))
+        made.update(steps)
+        rig.train(steps, generation, draw.randrange(2), loss=draw.random())
+        server.answer = away if draw.random() < 0.2 else None
+        former = rig.follower
+        if draw.random() < 0.3:  # two nodes believe that they lead
+            rig.change_leader()
+            await asyncio.gather(former.turn(), rig.turn())
+        await rig.turn()
+    rig.loses, server.answer = lambda command: False, None
+    await rig.finish()
+    assert [step for step, _ in server.runs[RUN].points("loss")] == sorted(made)
+    assert (rig.progress.step, rig.progress.incomplete) == (max(made), False)
+
+
+async def test_late_records_fill_their_gap_and_repeated_steps_keep_their_value(rig, server):
+    rig.train([1, 2])
+    rig.train([5, 6], generation=2, loss=2.0)
+    await rig.turn()
+    rig.train([3, 4, 5])
+    rig.train([2], generation=2, accuracy=0.5)
+    await rig.finish()
+    run = server.runs[RUN]
+    assert run.points("loss") == constant([1, 2, 3, 4]) + constant([5, 6], 2.0)
+    assert run.points("accuracy") == [(2, 0.5)]
+    assert (run.summary["loss"], run.exit_code) == (2.0, 255)
+
+
+async def test_rank_0_counts_even_if_another_is_a_moment_ahead(rig, server):
+    rig.train([1], rank=1, loss=9.0, memory=3.0)
+    await rig.turn()
+    rig.train([1])
+    await rig.finish()
+    assert server.runs[RUN].points("loss") == [(1, 1.0)]
+    assert server.runs[RUN].points("memory") == [(1, 3.0)]
+
+
+async def test_a_new_leader_waits_for_records_but_not_for_ever(rig, tmp_path):
+    rig.train([1, 2])
+    await rig.turn_unconfirmed()
+    rig.change_leader(history=HistoryStore(tmp_path / "empty"))
+    await rig.turn()
+    assert rig.progress.batch
+    rig.now += RECORDS_TIMEOUT_S
+    await rig.finish()
+    assert rig.progress.incomplete
+
+
+async def test_records_that_were_evicted_first_are_reported(tmp_path, server):
+    limits = HistoryLimits(segment_bytes=1024, metric_stream_bytes=4096)
+    rig = Rig(tmp_path, Wandb(project="p", url=server.address), limits)
+    for first in range(0, 500, 20):
+        rig.train(range(first, first + 20))
+    await rig.finish()
+    assert (rig.progress.step, rig.progress.incomplete) == (499, True)
+
+
+async def test_an_outage_is_one_entry_and_is_given_up_a_week_after_the_end(rig, server):
+    server.answer = away
+    rig.end()
+    for _ in range(3):
+        await rig.turn()
+    assert (rig.progress.revision, rig.progress.status) == (1, TrackerStatus.RETRYING)
+    rig.now += GIVE_UP_S
+    await rig.turn()
+    assert rig.progress.status is TrackerStatus.ABANDONED
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        ({"status": 307, "headers": {"Location": "/graphql"}}, "redirects are not followed"),
+        ({"text": "<html>Sign in</html>"}, "not what this tracker answers"),
+        ({"text": '{"errors": [{"message": "no such team"}]}'}, "no such team"),
+        ({"text": " " * 5_000_000}, "answered over"),
+    ],
+)
+async def test_a_wrong_answer_is_explained(rig, server, answer, said):
+    server.answer = lambda: web.Response(**answer)
+    await rig.turn()
+    assert said in rig.progress.error
+    assert server.requests == 1
+
+
+async def test_only_the_secret_of_the_project_is_used(rig, server, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("WANDB_API_KEY", KEY)
+    monkeypatch.setenv("DISTROML_SECRET_WANDB_API_KEY", KEY)
+    rig.secret.rename(tmp_path / "secrets/WANDB_API_KEY")
+    await rig.turn()
+    assert "node 'a' has no secret WANDB_API_KEY for project 'vision'" in rig.progress.error
+    assert server.requests == 0
+    rig.secret.write_text("an-expired-key")
+    await rig.turn()
+    assert "answered 401" in rig.progress.error
+    assert "an-expired-key" not in rig.progress.error + caplog.text
+    rig.secret.write_text(KEY)
+    await rig.finish()
+
+
+async def test_with_accounts_both_the_name_and_its_address_must_be_allowed(tmp_path, server):
+    rig = Rig(tmp_path, Wandb(project="p", url=f"http://localhost:{server.port}"))
+    for allowed, said in (((), "is not allowed"), (("localhost",), "not a public address")):
+        rig.secure(allowed=allowed)
+        await rig.turn()
+        assert said in rig.progress.error
+    assert server.requests == 0
+    rig.secure(allowed=("localhost", f"127.0.0.1:{server.port}"))
+    await rig.finish()
+
+
+async def test_a_silent_server_holds_up_no_other_project(rig, server, monkeypatch):
+    monkeypatch.setattr(service, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setenv("DISTROML_SECRET_WANDB_API_KEY", KEY)
+    callers = []
+
+    async def until(holds):
+        async with asyncio.timeout(25):
+            while not holds():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+    silent = await asyncio.start_server(lambda _, writer: callers.append(writer), "127.0.0.1")
+    target = Wandb(project="p", url=f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}")
+    for number in range(2 * service.MAX_TURNS):
+        rig.log.ok(submit(f"other-{number}", tracking=Tracking(wandb=target)))
+        rig.log.ok(CancelJob(job_id=f"other-{number}", reason="asked"))
+    running = asyncio.create_task(service.TrackingService(rig.sources, lambda: True).run())
+    try:
+        await until(lambda: len(callers) >= service.MAX_TURNS_PER_TRACKER)
+        rig.end()
+        await until(lambda: rig.progress.status is TrackerStatus.FOLLOWING)
+        assert len(callers) == service.MAX_TURNS_PER_TRACKER
+    finally:
+        running.cancel()
+        for one in (*callers, silent):
+            one.close()
