@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium
+.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium kubernetes-tools
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -18,6 +18,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 TOOLS_STAMP := $(VENV)/tools/.installed
+OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -39,7 +40,7 @@ test: check $(FRAMEWORKS_STAMP) network-tools chromium ## all checks, then all t
 	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
-	@$(BIN)/python -m pytest tests/deploy $(ARGS)
+	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deploy $(ARGS)
 
 check: $(STAMP) ## lint, format, types and import rules
 	@$(BIN)/ruff check .
@@ -91,11 +92,20 @@ chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) network-tools
+deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
 endif
+
+# Debian has no API server of Kubernetes. Without one, the operator is tested against a small stand-in.
+kubernetes-tools: | $(STAMP)
+	@if [ -z "$$KUBE_APISERVER" ] && [ ! -x "$(OWN_APISERVER)" ] && command -v micromamba >/dev/null; then \
+	  echo "Installing Kubernetes' servers for tests ..."; \
+	  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/kubernetes" --override-channels --channel conda-forge \
+	    kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4 \
+	  || echo "They could not be installed: some tests cannot run." >&2; \
+	fi
 
 $(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)
 	@echo "Installing the programs that tests/deploy runs into $(@D) ..."

@@ -1,0 +1,109 @@
+"""How many learners there should be, and how to get there without removing a busy one. Pure.
+
+A StatefulSet shrinks from its highest ordinal. Those learners are drained first, and removed only
+once they are seen to be both drained and idle, so no job can start on one in between.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence, Set
+from typing import Final
+
+from msgspec import Struct
+
+from distroml.model import NodeStatus
+
+STATEFUL_SET: Final = "distroml-learner"
+MAX_LEARNERS: Final = 512
+"""As many as voters accept."""
+
+
+class Bounds(Struct, frozen=True):
+    """The operator's settings for learners."""
+
+    learner_slots: int
+    min_learners: int
+    max_learners: int
+    scale_down_delay_s: float
+
+
+class Node(Struct, frozen=True, kw_only=True):
+    """What matters here of a node in ``GET /api/cluster/nodes``."""
+
+    name: str
+    status: NodeStatus
+    slots: int
+    slots_used: int = 0
+    unfit: str = ""
+    draining: bool = False
+    """It is shutting down."""
+
+    @property
+    def ordinal(self) -> int | None:
+        """None for a node that is not in the StatefulSet."""
+        prefix, _, number = self.name.rpartition("-")
+        return int(number) if prefix == STATEFUL_SET and number.isdecimal() else None
+
+
+class Plan(Struct, frozen=True):
+    """What to do now."""
+
+    replicas: int
+    drain: list[str] = []
+    undrain: list[str] = []
+
+
+def learner_name(ordinal: int) -> str:
+    return f"{STATEFUL_SET}-{ordinal}"
+
+
+def other_slots(nodes: Sequence[Node]) -> int:
+    """What nodes outside of the StatefulSet offer."""
+    return sum(
+        node.slots
+        for node in nodes
+        if node.ordinal is None and node.status is NodeStatus.ALIVE and not node.unfit
+    )
+
+
+def needed(
+    bounds: Bounds, replicas: int, slots_wanted: int, nodes: Sequence[Node], with_workers: Set[str]
+) -> int:
+    """Enough learners for the jobs within the bounds, and at least all up to the last busy one.
+
+    Args:
+        with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
+            but hold its state.
+    """
+    for_jobs = math.ceil((slots_wanted - other_slots(nodes)) / bounds.learner_slots)
+    busy = {node.name for node in nodes if node.slots_used} | with_workers
+    kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)
+    return max(bounds.min_learners, min(for_jobs, bounds.max_learners), *kept)
+
+
+def plan(replicas: int, target: int, nodes: Sequence[Node]) -> Plan:
+    """The next step from ``replicas`` learners to ``target``."""
+    drain, undrain = [], []
+    for node in nodes:
+        if node.ordinal is None or node.draining:
+            continue
+        if node.status is NodeStatus.ALIVE and target <= node.ordinal < replicas:
+            drain.append(node.name)
+        # A drain outlasts the pod, so a learner that was removed comes back drained.
+        if node.status is NodeStatus.DRAINING and node.ordinal < target:
+            undrain.append(node.name)
+    return Plan(replicas if drain else target, drain, undrain)
+
+
+class Stabilization:
+    """Follows a need upwards at once, and downwards after a delay. A restart begins the delay again."""
+
+    def __init__(self, delay_s: float) -> None:
+        self._delay_s = delay_s
+        self._needed_at_s: dict[int, float] = {}
+
+    def target(self, replicas: int, need: int, now_s: float) -> int:
+        seen = (self._needed_at_s or {replicas: now_s}) | {need: now_s}
+        self._needed_at_s = seen
+        return max(count for count, at_s in seen.items() if now_s - at_s <= self._delay_s)
