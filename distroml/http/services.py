@@ -245,6 +245,10 @@ class Services(Protocol):
         """Newest report per node, this one's included."""
         ...
 
+    def newest_report(self, node: str) -> NodeReport | None:
+        """That of one node, at a cost that does not grow with the cluster."""
+        ...
+
     def waiting(self) -> Mapping[str, str]:
         """For each job that is waiting to start or resume, the reason."""
         ...

@@ -26,6 +26,7 @@ from distroml.node.counters import counters_of
 from distroml.node.history_view import HistoryView
 from distroml.node.job_files import JobFiles
 from distroml.node.parts import Parts
+from distroml.reports import NodeReport
 from distroml.runtime.blobs.uploads import Uploads
 from distroml.runtime.coordinator.observations import ObservedNode
 
@@ -88,6 +89,9 @@ class NodeServices:
 
     def observed(self) -> Mapping[str, ObservedNode]:
         return self._parts.observations.view()
+
+    def newest_report(self, node: str) -> NodeReport | None:
+        return self._parts.observations.report(node)
 
     def differing(self) -> Mapping[str, int]:
         return self._parts.comparison.differing

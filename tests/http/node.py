@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -183,6 +184,7 @@ class MemoryNode:
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)
         self.reports: dict[str, Observed] = {}
+        self._report_numbers = itertools.count(1)
         self.barriers = 0
         self.behind: Callable[[], object] = lambda: None
         """Applies what others have committed and this node has not heard of."""
@@ -212,6 +214,9 @@ class MemoryNode:
 
     def observed(self) -> Mapping[str, Observed]:
         return self.reports
+
+    def newest_report(self, node: str) -> NodeReport | None:
+        return self.reports[node].report if node in self.reports else None
 
     async def read_barrier(self, timeout_s: float) -> None:
         self.barriers += 1
@@ -315,7 +320,12 @@ class MemoryNode:
         )
         self.reports[node] = Observed(
             NodeReport(
-                node=node, incarnation=1, sequence=1, at=time.time(), slots=4, workers=workers
+                node=node,
+                incarnation=1,
+                sequence=next(self._report_numbers),
+                at=time.time(),
+                slots=4,
+                workers=workers,
             )
         )
 

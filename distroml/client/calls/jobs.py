@@ -16,6 +16,7 @@ from distroml.client.code.upload import upload
 from distroml.client.transport import Json
 from distroml.errors import Unavailable
 from distroml.model import TERMINAL
+from distroml.projects import DEFAULT_PROJECT
 from distroml.spec import JobSpec
 
 WAIT_POLL_S = 0.25
@@ -30,11 +31,13 @@ class JobCalls(Calls):
         """Submit a job; the answer is the new job.
 
         Args:
-            spec: a JobSpec, its JSON document, or that as bytes.
+            spec: a JobSpec, its JSON document, or that as bytes. A JobSpec whose project is "default" names none.
             key: an Idempotency-Key of your own, to retry across processes; default: a fresh one.
         """
         if isinstance(spec, JobSpec):
             spec = levels.sparing(spec)  # so that an older node can read any spec that it supports
+            if spec.project == DEFAULT_PROJECT:
+                spec = msgspec.structs.replace(spec, project=msgspec.UNSET)
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
         return await self._transport.call("POST", "/api/jobs", body=body, key=key or new_key())
 

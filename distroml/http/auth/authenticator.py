@@ -1,6 +1,7 @@
 """From a request to its caller, and for how long that holds.
 
-A token that this node knows costs one hash and one lookup. Only what it does not know is slow, or
+A token that this node knows costs one hash and one lookup, and less on a connection that has sent it before.
+Only what it does not know is slow, or
 counts against the address: a stranger behind the same proxy cannot lock valid tokens out.
 """
 
@@ -51,6 +52,17 @@ class _Node(Protocol):
     async def read_barrier(self, timeout_s: float) -> None: ...
 
 
+class LastToken:
+    """The token that was last accepted on a connection. It is forgotten with the connection."""
+
+    __slots__ = ("caller", "header", "token")
+
+    def __init__(self) -> None:
+        self.header = ""
+        self.token: Token | None = None
+        self.caller = NOBODY
+
+
 class Authenticator:
     """Checks credentials against one node's copy of the replicated state.
 
@@ -95,13 +107,33 @@ class Authenticator:
         first = next(iter(self._node.state().accounts.tokens), "")
         return f"{COOKIE}_{tokens.digest(first)[:8]}"
 
+    def recognize(
+        self, request: web.BaseRequest, last: LastToken, max_age_s: float
+    ) -> Caller | None:
+        """What ``authenticate`` would return, if the request repeats its connection's token and that is unchanged."""
+        token, header = last.token, request.headers.get(hdrs.AUTHORIZATION, "")
+        # In constant time, because callers behind a proxy share connections.
+        if token is None or not (header.isascii() and hmac.compare_digest(header, last.header)):
+            return None
+        is_unchanged = self._node.state().accounts.tokens.get(token.token_id) is token
+        if not (is_unchanged and self._lease.holds(max_age_s)):
+            return None
+        self._note_use(token)
+        return last.caller
+
     async def authenticate(
-        self, request: web.BaseRequest, address: str, *, max_age_s: float = LEASE_S
+        self,
+        request: web.BaseRequest,
+        address: str,
+        *,
+        max_age_s: float = LEASE_S,
+        last: LastToken | None = None,
     ) -> Caller:
         """Who sent a request: ``ANYBODY`` without accounts, ``NOBODY`` without credentials.
 
         Args:
             max_age_s: how old this node's knowledge of the tokens may be.
+            last: filled in for ``recognize``.
 
         Raises:
             Unauthorized: the credentials are not valid.
@@ -123,7 +155,12 @@ class Authenticator:
         scheme, _, bearer = header.partition(" ")
         bearer = bearer.strip() if scheme.lower() == "bearer" else ""
         token = self._find(bearer)
-        return await self._of_unknown(bearer, address) if token is None else self._use(token)
+        if token is None:
+            return await self._of_unknown(bearer, address)
+        caller = self._use(token)
+        if last is not None and header.isascii():
+            last.header, last.token, last.caller = header, token, caller
+        return caller
 
     def missing(self) -> DistroMLError:
         """The error for a request that needs credentials and has none."""
@@ -184,6 +221,11 @@ class Authenticator:
         return token if token is not None and hmac.compare_digest(token.sha256, sha256) else None
 
     def _use(self, token: Token) -> Caller:
+        self._note_use(token)
+        return token.caller()
+
+    def _note_use(self, token: Token) -> None:
+        """Raises Unauthorized if it has ended."""
         now = self._clock()
         if (status := token.status(now)) is not TokenStatus.ACTIVE:
             raise Unauthorized(
@@ -191,7 +233,6 @@ class Authenticator:
             )
         if now - (token.last_used_at or 0) > USE_RESOLUTION_S:
             self._used_at[token.token_id] = now
-        return token.caller()
 
     async def _of_unknown(self, bearer: str, address: str) -> Caller:
         if bearer and self._verify_jwt is not None and not bearer.startswith(tokens.PREFIX):

@@ -64,6 +64,10 @@ class ScopedServices:
             return observed
         return {name: self._with_own_workers(node) for name, node in observed.items()}
 
+    def newest_report(self, node: str) -> NodeReport | None:
+        report = self._node.newest_report(node)
+        return self._own_part(report) if report else None
+
     def waiting(self) -> Mapping[str, str]:
         return _Filtered(self._node.waiting(), lambda job_id, _: self.job(job_id) is not None)
 
@@ -84,8 +88,10 @@ class ScopedServices:
     def _with_own_workers(self, node: ObservedNode) -> ObservedNode:
         if not node.report.workers:
             return node
-        own = tuple(fact for fact in node.report.workers if self.job(fact.job_id))
-        return _Observed(replace(node.report, workers=own), node.age_s, node.connected)
+        return _Observed(self._own_part(node.report), node.age_s, node.connected)
+
+    def _own_part(self, report: NodeReport) -> NodeReport:
+        return replace(report, workers=tuple(one for one in report.workers if self.job(one.job_id)))
 
 
 def _without_job(state: ClusterState, command: AnyCommand, job_id: str) -> Outcome:

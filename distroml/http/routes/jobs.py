@@ -51,9 +51,12 @@ from distroml.http.writes import accepted, proposed, replayed, request_digest, w
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.projects import DEFAULT_PROJECT
 from distroml.spec import JobSpec, parse_spec
+from distroml.spec_errors import plain_document
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
+_ALWAYS_SENT = {name for name in JobSpec.__struct_fields__ if levels.of_field(JobSpec, name) < 5}
+"""The fields that a JobSpec had before there were projects."""
 
 
 class DeleteQuery(Query, frozen=True, kw_only=True):
@@ -79,13 +82,14 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest("The body is empty; send a job specification as a JSON object.")
-    return await submit_spec(call, parse_spec(body))
+    return await submit_spec(call, body)
 
 
-async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
+async def submit_spec(call: Call, body: bytes) -> web.Response:
     """Queue a job in the project that the caller means."""
-    # Clients send all fields, so the default cannot be told from no choice.
-    chosen = None if spec.project == DEFAULT_PROJECT else spec.project
+    spec = parse_spec(body)
+    is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, body)
+    chosen = spec.project if is_chosen else None
     if chosen is not None and call.services.state().project(chosen) is None:
         # It may have been made at another node a moment ago.
         await call.services.read_barrier(call.settings.write_timeout_s)
@@ -119,6 +123,13 @@ async def submit_spec(call: Call, spec: JobSpec) -> web.Response:
     response = await job_response(call, job, status=201, outcome=outcome)
     response.headers["Location"] = f"{call.request.path}/{job_id}"
     return response
+
+
+def _names_project(request: web.Request, body: bytes) -> bool:
+    """Earlier clients, which have no User-Agent of their own, send all fields of a JobSpec, chosen or not."""
+    fields = plain_document(body).keys()
+    is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
+    return "project" in fields and not (is_earlier_client and fields >= _ALWAYS_SENT)
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:
@@ -169,18 +180,11 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     """Jobs, newest first."""
     state = call.services.state()
     page, cursor = page_of(call, query)
-    facts, now = views.facts_of(call.services.observed()), call.now
-    waiting, level = call.services.waiting, call.services.state().level
     parts: list[bytes] = []
     for start in range(0, len(page), JOBS_PER_TURN):
-        some = page[start : start + JOBS_PER_TURN]
-        bodies = [
-            views.job_view(
-                job, facts, await newest_of(call, job, one_of_many=True), now, waiting, level
-            )
-            for job in some
-        ]
-        parts.append(msgspec.json.encode(bodies)[1:-1])
+        for job in page[start : start + JOBS_PER_TURN]:
+            newest = await newest_of(call, job, one_of_many=True)
+            parts.append(call.shared.job_bodies.of(job, newest))
         await asyncio.sleep(0)
     end = b'],"next_cursor":' + msgspec.json.encode(cursor) + b"}"
     body = b'{"jobs":[' + b",".join(parts) + end

@@ -14,7 +14,7 @@ from distroml.http import limits
 from distroml.http.limits import Query
 from distroml.http.routes import housekeeping, job_records, jobs, summaries
 from distroml.http.table import Call, Route
-from distroml.spec import MAX_WORKERS, JobSpec, parse_spec
+from distroml.spec import MAX_WORKERS, JobSpec
 from distroml.spec_errors import plain_document
 
 WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORKERS, description="the same as resources.workers")]
@@ -34,7 +34,7 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
     document = plain_document(body)
     if isinstance(document, dict) and "world_size" in document:
         body = msgspec.json.encode(_with_workers(document))
-    return await jobs.submit_spec(call, parse_spec(body))
+    return await jobs.submit_spec(call, body)
 
 
 def _with_workers(document: dict[str, Any]) -> dict[str, Any]:

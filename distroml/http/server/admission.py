@@ -22,6 +22,7 @@ from distroml.http.limits import Query, Read
 from distroml.http.metrics.telemetry import Telemetry
 from distroml.http.server.addresses import client_address, network_of
 from distroml.http.server.closing import LastingRequests
+from distroml.http.server.connections import Request
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
 from distroml.http.table import Access, Call, Route, Shared
@@ -56,12 +57,17 @@ class Admission:
             openapi=openapi,
         )
 
-    async def serve(self, route: Route, request: web.Request) -> web.StreamResponse:
+    async def serve(self, route: Route, request: Request) -> web.StreamResponse:
         """The handler's response. Raises what the request is refused with."""
         services, shared = self._services, self.shared
         address = self.check_source(request, rate_limited=route.rate_limited)
-        public = route.access is Access.PUBLIC
-        caller = NOBODY if public else await self._caller(route, request, address)
+        public, caller = route.access is Access.PUBLIC, NOBODY
+        if not public:
+            max_age_s = _max_age_s(route, services.authenticator.stale_reads_s)
+            known = services.authenticator.recognize(request, request.last_token, max_age_s)
+            caller = known or await self._caller(route, request, address, max_age_s)
+            if caller.subject and route.rate_limited:
+                self._by_token.take(caller.subject, time.monotonic())
         query = limits.parse_query(request, route.query)
         absent = None
         if not public:
@@ -96,7 +102,9 @@ class Admission:
             self._by_address.take(network_of(address), time.monotonic())
         return address
 
-    async def _caller(self, route: Route, request: web.Request, address: str) -> Caller:
+    async def _caller(
+        self, route: Route, request: Request, address: str, max_age_s: float
+    ) -> Caller:
         services = self._services
         authenticator = services.authenticator
         if not route.probe and not services.caught_up():
@@ -104,12 +112,11 @@ class Admission:
                 f"Node '{services.name}' has just started and does not know all jobs yet; "
                 "try again shortly or at another node."
             )
-        max_age_s = _max_age_s(route, authenticator.stale_reads_s)
-        caller = await authenticator.authenticate(request, network_of(address), max_age_s=max_age_s)
+        caller = await authenticator.authenticate(
+            request, network_of(address), max_age_s=max_age_s, last=request.last_token
+        )
         if caller is NOBODY:
             raise authenticator.missing()
-        if caller.subject and route.rate_limited:
-            self._by_token.take(caller.subject, time.monotonic())
         return caller
 
     async def _catch_up(self, caller: Caller, path: Mapping[str, str], query: Query) -> str | None:

@@ -17,6 +17,7 @@ from aiohttp.web_protocol import RequestHandler
 
 from distroml.errors import InvalidRequest
 from distroml.http import limits, problems
+from distroml.http.auth.authenticator import LastToken
 from distroml.http.server.crowd import refusal
 from distroml.http.services import Services
 
@@ -46,21 +47,29 @@ class Request(web.Request):
         headers.setdefault("X-Content-Type-Options", "nosniff")
         headers.setdefault(hdrs.CACHE_CONTROL, "no-store")
 
+    @property
+    def last_token(self) -> LastToken:
+        """Of its connection."""
+        return self._protocol.last_token
+
     def usual_head(self, size_bytes: int) -> bytes:
         """What aiohttp and ``_prepare_hook`` would send before that much JSON."""
         services = self._protocol.services
+        shared = _shared_head(services.name, services.state().index, int(time.time()))
+        request_id = self._state.get(problems.REQUEST_ID) or problems.new_request_id()
         return (
-            f"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {size_bytes}\r\n"
-            f"Date: {_date(int(time.time()))}\r\nServer: {SERVER_SOFTWARE}\r\n"
-            f"X-DistroML-Node: {services.name}\r\nX-DistroML-Index: {services.state().index}\r\n"
-            f"X-Request-Id: {self._state.get(problems.REQUEST_ID) or problems.new_request_id()}\r\n"
-            "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n\r\n"
-        ).encode()
+            f"{shared}X-Request-Id: {request_id}\r\nContent-Length: {size_bytes}\r\n\r\n".encode()
+        )
 
 
 @lru_cache(maxsize=1)
-def _date(at: int) -> str:
-    return formatdate(at, usegmt=True)
+def _shared_head(node: str, index: int, at: int) -> str:
+    return (
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
+        f"Date: {formatdate(at, usegmt=True)}\r\nServer: {SERVER_SOFTWARE}\r\n"
+        f"X-DistroML-Node: {node}\r\nX-DistroML-Index: {index}\r\n"
+        "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n"
+    )
 
 
 class JsonResponse(web.Response):
@@ -116,11 +125,12 @@ class Server(web.Server):
 class _Protocol(RequestHandler):
     """One connection; answers what cannot be parsed with a problem document."""
 
-    __slots__ = ("services",)
+    __slots__ = ("last_token", "services")
 
     def __init__(self, manager: web.Server, services: Services, **kwargs: Any) -> None:
         super().__init__(manager, **kwargs)
         self.services = services
+        self.last_token = LastToken()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to serve it, unless there are too many."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 from msgspec import Meta, Struct
 
@@ -39,7 +39,7 @@ OUTCOME_MEANING = (
     "then, too); null while it is active"
 )
 
-Metrics = dict[str, Annotated[float, Meta(extra_json_schema={"type": ["number", "null"]})]]
+Metrics = Mapping[str, float | None]
 """By name. NaN and infinities are written as null."""
 NotFinite = Annotated[
     dict[str, str],
@@ -181,6 +181,18 @@ class JobView(Struct, frozen=True, kw_only=True):
     spec: JobSpec
 
 
+class Progress(TypedDict):
+    """The fields of a ``JobView`` that change with reports and metrics."""
+
+    step: int
+    total_steps: int | None
+    epoch: int
+    eta_s: float | None
+    workers: list[WorkerView]
+    metrics: Metrics
+    not_finite: dict[str, str]
+
+
 class JobList(Struct, frozen=True):
     """A page of jobs, newest first."""
 
@@ -220,11 +232,7 @@ def job_view(
         waiting: returns the reasons of waiting jobs, by id; called only if this job is waiting.
         level: the cluster's.
     """
-    mine = _facts_of_job(job, facts)
-    step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
-    total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
     saved, labels, span = job.newest_checkpoint(), job.labels, job.span_context
-    metrics = with_result(job, newest.values)
     return JobView(
         job_id=job.job_id,
         run_id=job.run_id,
@@ -240,28 +248,39 @@ def job_view(
         reason=_reason(job, waiting),
         generation=job.generation_number,
         restarts=job.restarts,
-        step=step,
-        total_steps=total,
-        epoch=epoch,
-        eta_s=_eta_s(job, mine, step, total, now),
         created_at=timestamp(job.created_at),
         changed_at=timestamp(job.changed_at),
         started_at=timestamp_or_none(job.started_at),
         finished_at=timestamp_or_none(job.finished_at),
         stop_requested=job.stop_requested,
         pause_requested=job.pause_requested and not job.terminal,
-        workers=_workers(job, facts),
         current_generation=_generation_view(job.generation),
         checkpoints=CheckpointSummary(
             count=len(job.checkpoints), newest_step=saved.step if saved else None
         ),
         incidents=job.failures,
-        metrics=metrics,
-        not_finite=not_finite(metrics),
         result=_result_view(job),
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         spec=job.spec,
+        **progress_of(job, facts, newest, now, level),
     )
+
+
+def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) -> Progress:
+    """With the arguments of ``job_view``."""
+    mine = _facts_of_job(job, facts)
+    step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
+    total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
+    metrics = with_result(job, newest.values)
+    return {
+        "step": step,
+        "total_steps": total,
+        "epoch": epoch,
+        "eta_s": _eta_s(job, mine, step, total, now),
+        "workers": _workers(job, facts),
+        "metrics": metrics,
+        "not_finite": not_finite(metrics),
+    }
 
 
 def with_result(job: Job, metrics: Mapping[str, float]) -> dict[str, float]:

@@ -177,8 +177,8 @@ class Coordinator:
 
     def waiting(self) -> dict[str, str]:
         """Why QUEUED and RECOVERING jobs do not go on, as this node sees it; any node may answer."""
-        now = Now(self._clock.now(), time.monotonic())
-        if now.monotonic_s >= self._waiting_until_s:
+        if time.monotonic() >= self._waiting_until_s:
+            now = Now(self._clock.now(), time.monotonic())
             before = self._facts or self._watched or Facts(nodes={})
             state, seen = self._replica.state, self._seen_state()
             self._watched = self._look(seen, before, now)

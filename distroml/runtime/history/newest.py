@@ -57,9 +57,12 @@ class _Told:
         self._place = (0, 0, 0)
         """Generation, step and epoch."""
         self._values: dict[str, _Value] = {}
+        self._newest: Newest | None = None
+        """Made once between two records, however many ask."""
 
     def add(self, generation: int, records: Iterable[bytes]) -> None:
         """Take records of one generation in their order; older generations may come later."""
+        self._newest = None
         for raw in records:
             try:
                 record = decode_metric(raw)
@@ -78,8 +81,11 @@ class _Told:
         return 1 + len(self._values)
 
     def newest(self) -> Newest:
-        _, step, epoch = self._place
-        return Newest(step, epoch, {name: one.value for name, one in self._values.items()})
+        if self._newest is None:
+            _, step, epoch = self._place
+            values = {name: one.value for name, one in self._values.items()}
+            self._newest = Newest(step, epoch, values)
+        return self._newest
 
 
 class NewestValues:

@@ -15,7 +15,7 @@ from distroml.commands.accounts import InstallAdminToken, RecordTokenUse, Revoke
 from distroml.consensus.state import decode_state, encode_state
 from distroml.errors import TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth import attempts, lease
-from distroml.http.auth.authenticator import USE_RESOLUTION_S, Authenticator
+from distroml.http.auth.authenticator import USE_RESOLUTION_S, Authenticator, LastToken
 from tests.http.auth.tokens import bearer, found, id_of, make_token
 from tests.http.node import WAIT_S, MemoryNode
 
@@ -48,6 +48,25 @@ async def test_a_token_that_was_copied_wrongly_is_not_echoed(
         with pytest.raises(Unauthorized, match="not a whole token") as refused:
             await auth.ask(wrong)
         assert token[-30:-10] not in refused.value.detail
+
+
+async def test_a_connection_is_trusted_no_longer_than_its_token(
+    node: MemoryNode, auth: Clocked
+) -> None:
+    token = make_token(node, {"default": "read"}, expires_at=1e12)
+    request, last = make_mocked_request("GET", "/", headers=bearer(token)), LastToken()
+    caller = await auth.authenticate(request, "10.0.0.7", last=last)
+    assert auth.recognize(request, last, lease.LEASE_S) == caller
+    for headers in ({}, bearer(token[:-1]), bearer(token + "é")):
+        other = make_mocked_request("GET", "/", headers=headers)
+        assert auth.recognize(other, last, lease.LEASE_S) is None
+    auth.now += lease.LEASE_S + 1
+    assert auth.recognize(request, last, lease.LEASE_S) is None
+    auth.now = 1e12
+    with pytest.raises(Unauthorized, match="expired"):
+        auth.recognize(request, last, math.inf)
+    node.apply(RevokeToken(token_id=id_of(token)))
+    assert auth.recognize(request, last, math.inf) is None
 
 
 async def test_the_whole_hash_has_to_match(node: MemoryNode, auth: Clocked) -> None:

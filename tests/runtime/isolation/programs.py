@@ -27,6 +27,7 @@ LOOKS = """
         "planted": planted_in_memory(),
         "status": re.findall(r"(?:CapPrm|NoNewPrivs):\\s(\\w+)", Path("/proc/self/status").read_text()),
         "open": [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir() if one.is_file()],
+        "traceparent": os.environ["TRACEPARENT"],
         "oom": int(Path("/proc/self/oom_score_adj").read_text()),
     }))
     if __name__ != "__main__":

@@ -23,6 +23,7 @@ from tests.integration.jobs import (
     until_checkpoint,
     until_step,
 )
+from tests.node.collector import Collector
 from tests.runtime.checkpoint.object_server import BUCKET, CREDENTIALS, object_server
 from tests.runtime.environments.wheels import build_wheel
 from tests.runtime.isolation import programs
@@ -38,8 +39,15 @@ BOTH = pytest.mark.parametrize("kind", [SCRIPT, ADAPTER], ids=["script", "adapte
 MIB = 1024**2
 
 
+@pytest.fixture(scope="module")
+def collector():
+    made = Collector()
+    yield made
+    made.close()
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(tmp_path_factory):
+async def cluster(tmp_path_factory, collector):
     root = tmp_path_factory.mktemp("cluster")
     for project in ("vision", "speech"):
         (root / "secrets/projects" / project).mkdir(parents=True)
@@ -57,7 +65,7 @@ async def cluster(tmp_path_factory):
     arguments = [
         *("--project-users", f"vision={VISION_UID},speech={SPEECH_UID}"),
         *("--worker-variables", "PASSED_*,DISTROML_*", "--secrets-dir", str(root / "secrets")),
-        *("--hang-floor-ms", "120000", *SLOW_NODES),
+        *("--hang-floor-ms", "120000", "--otlp-endpoint", collector.url, *SLOW_NODES),
     ]
     options = warm(nodes=2, slots=2, arguments=arguments, environ=environ)
     async with LocalCluster(root, **options) as cluster, cluster.client() as client:
@@ -119,6 +127,7 @@ async def test_a_job_has_nothing_of_the_node_or_of_another_project(cluster, star
     assert saw["status"] == ["0" * 16, "1"]
     assert all(job.run_id in path for path in saw["open"])
     assert saw["oom"] >= 500
+    assert (await job.client.job(job.id))["trace_id"] in saw["traceparent"]
     await other.client.cancel(other.id)
     places = [root / name / part for name in cluster.nodes for part in ("runs", "tmp")]
     places += [
