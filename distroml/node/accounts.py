@@ -27,6 +27,8 @@ MARKER_NAME: Final = "accounts-required"
 USE_FLUSH_S: Final = 5.0
 MAX_USES_PER_ENTRY: Final = 500
 RETRY_PAUSE_S: Final = 0.5
+VOTERS_FIRST_S: Final = 10.0
+"""How long a learner leaves the first admin token to the voters: its jobs might read the file."""
 
 _log = logging.getLogger("distroml.node")
 _audit_log = logging.getLogger("distroml.audit")
@@ -92,6 +94,10 @@ class NodeAccounts:
         if not self._possible():
             _log.error(BELOW_LEVEL)
             await self._until(self._possible)
+        if self._given is None and self._node.name not in self._node.raft().voters:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(VOTERS_FIRST_S):
+                    await self._until(self._required)
         while True:
             with contextlib.suppress(Unavailable, TooManyRequests):
                 if self._given is not None:

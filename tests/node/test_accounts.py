@@ -56,6 +56,22 @@ async def test_the_loser_of_the_race_keeps_no_file(tmp_path: Path) -> None:
     assert list(node.state().accounts.tokens) == [id_of(winner)]
 
 
+async def test_a_learner_makes_the_first_token_only_if_no_voter_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, alone = MemoryNode(), MemoryNode()
+    node.raft_view = alone.raft_view = replace(node.raft_view, voters=("b",))
+    async with running(node, tmp_path):
+        await asyncio.sleep(0)
+        found(node)
+        index = node.state().index
+        await until((tmp_path / MARKER_NAME).exists, "it knows that accounts are on")
+    assert node.state().index == index
+    monkeypatch.setattr("distroml.node.accounts.VOTERS_FIRST_S", 0)
+    async with running(alone, tmp_path):
+        await until((tmp_path / admin_token.FILE_NAME).exists, "the token is in its file")
+
+
 async def test_below_the_level_it_is_closed_and_says_what_to_do(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
