@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
-from distroml.model import TERMINAL, Job, JobStatus
+from distroml.model import BLAMELESS, TERMINAL, Cause, Job, JobStatus
 from distroml.model.timesheets import (
     QUEUE_BUCKETS_S,
     Loss,
@@ -72,7 +72,7 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
     if job.failures > before.failures:
         added += _failure(job, trained_s=added.seconds.get(TimePart.TRAINING, 0.0))
         sheet = replace(sheet, setback=_setback(job, sheet.setback))
-        state = _with_node_failure(state, job.incidents[-1].cause.node)
+        state = _with_node_failure(state, job.incidents[-1].cause)
     elif sheet.setback is not None and _has_resumed(job):
         added += _resumption(job, sheet.setback, sheet.totals)
         sheet = replace(sheet, setback=None)
@@ -91,7 +91,7 @@ def _follows_failure(job: Job) -> bool:
 
 
 def _failure(job: Job, trained_s: float) -> Totals:
-    """The newest failure, and the time that still passed for training after its first sign."""
+    """The newest failure, and the training time between its first sign and its detection."""
     incident = job.incidents[-1]
     detection_s = min(trained_s, max(0.0, incident.decided_at - incident.observed_at))
     return Totals(losses={incident.cause.kind: Loss(failures=1, seconds=detection_s)})
@@ -120,7 +120,7 @@ def _resume_step(job: Job) -> int | None:
 
 
 def _resumption(job: Job, setback: Setback, so_far: Totals) -> Totals:
-    """The steps that have to be done again, at the mean pace of the run, and a script's way to its first step."""
+    """The steps that have to be done again, at the mean pace of the run, and a script's time until its first step."""
     loss = Loss(seconds=_warm_up_s(job))
     resume_step = _resume_step(job)
     if resume_step is not None and resume_step < setback.highest_step:
@@ -147,9 +147,10 @@ def _useful_s(totals: Totals) -> float:
     return max(0.0, spent_s - sum(totals.losses.values(), Loss()).seconds)
 
 
-def _with_node_failure(state: ClusterState, node: str | None) -> ClusterState:
+def _with_node_failure(state: ClusterState, cause: Cause) -> ClusterState:
     """Also drops the counts of nodes that the cluster has forgotten."""
-    if node is None:
+    node = cause.node
+    if node is None or cause.kind in BLAMELESS:
         return state
     counts = {**state.node_failures, node: state.node_failures.get(node, 0) + 1}
     known = {name: count for name, count in counts.items() if name in state.nodes}

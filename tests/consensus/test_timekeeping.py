@@ -101,6 +101,12 @@ def test_the_failure_that_ends_a_job_counts() -> None:
     assert totals(log).losses == {"node_lost": Loss(1, 3, 0)}
 
 
+def test_a_shutdown_does_not_count_against_the_node() -> None:
+    log = training()
+    log.ok(fail("job-1", 1, cause=Cause(kind=FailureKind.NODE_LEFT, node="b")), at=200.0)
+    assert (totals(log).losses["node_left"].failures, log.state.node_failures) == (1, {})
+
+
 def test_a_clock_that_is_behind_takes_nothing_away() -> None:
     log = training()
     log.ok(fail("job-1", 1, observed_at=10.0), at=20.0)

@@ -106,8 +106,9 @@ groups:
             The kernel may soon kill a worker. Find the largest process on the host. `distroml pause JOB` saves a job
             and frees its memory; resources.memory_bytes limits it next time.
 
+      # Counts occasions, because one reboot fails all jobs of a node at once.
       - alert: DistroMLNodeFailingJobs
-        expr: max by (cluster, node) (increase(distroml_node_failures_total[1h])) > 5
+        expr: max by (cluster, node) (changes(distroml_node_failures_total[1h])) > 3
         labels: {severity: warning}
         annotations:
           summary: Jobs keep failing on node {{ $labels.node }}.

@@ -137,9 +137,10 @@ tests:
   - name: DistroMLNodeFailingJobs
     interval: 1m
     input_series:
-      - {series: 'distroml_node_failures_total{cluster="bad", instance="a", node="b"}', values: 0x30 6x29}
-      - {series: 'distroml_node_failures_total{cluster="seen_twice", instance="a", node="b"}', values: 0x30 3x29}
-      - {series: 'distroml_node_failures_total{cluster="seen_twice", instance="b", node="b"}', values: 0x30 3x29}
+      - {series: 'distroml_node_failures_total{cluster="bad", instance="a", node="b"}', values: 0x56 1 2 3 4}
+      - {series: 'distroml_node_failures_total{cluster="one_reboot", instance="a", node="b"}', values: 0x30 8x29}
+      - {series: 'distroml_node_failures_total{cluster="seen_twice", instance="a", node="b"}', values: 0x58 1 2}
+      - {series: 'distroml_node_failures_total{cluster="seen_twice", instance="b", node="b"}', values: 0x58 1 2}
     promql_expr_test:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLNodeFailingJobs", alertstate="firing"})
         eval_time: 60m
