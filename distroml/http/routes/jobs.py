@@ -50,8 +50,10 @@ from distroml.http.views import jobs as views
 from distroml.http.writes import accepted, proposed, replayed, request_digest, write_of
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.projects import DEFAULT_PROJECT
+from distroml.runtime.tracking.permissions import check_target
 from distroml.spec import JobSpec, parse_spec
 from distroml.spec_errors import plain_document
+from distroml.tracking import targets_of
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
@@ -108,6 +110,8 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
     supported = not levels.refusal(state.level, command)
     if spec.webhook is not None and supported:
         await check_receiver(call, spec.webhook)
+    if spec.tracking is not None and supported:
+        await _check_trackers(call, placed)
     if spec.code is not None and supported:
         sender = sender_of(call.caller, state)
         uploads, replicas = call.services.uploads, spec.checkpointing.replicas
@@ -130,6 +134,13 @@ def _names_project(request: web.Request, body: bytes) -> bool:
     fields = plain_document(body).keys()
     is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
     return "project" in fields and not (is_earlier_client and fields >= _ALWAYS_SENT)
+
+
+async def _check_trackers(call: Call, spec: JobSpec) -> None:
+    # They may have been allowed at another node a moment ago.
+    await call.services.read_barrier(call.settings.write_timeout_s)
+    for tracker, target in targets_of(spec.tracking).items():
+        check_target(call.services.state(), spec.project, tracker, target)
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:

@@ -15,7 +15,7 @@ from typing import Annotated, TypedDict
 
 from msgspec import Meta, Struct
 
-from distroml import levels
+from distroml import levels, tracking
 from distroml.http.services import ObservedNode
 from distroml.model import (
     ASSIGNED,
@@ -133,6 +133,17 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     duration_s: float
 
 
+class TrackerView(Struct, frozen=True, kw_only=True):
+    """How far an experiment tracker has followed the job."""
+
+    status: tracking.TrackerStatus
+    link: Annotated[str | None, Meta(description="of the run; null until it is made")]
+    step: Annotated[int | None, Meta(description="the highest that the tracker has confirmed")]
+    incomplete: Annotated[bool, Meta(description="metrics were lost before they could be sent")]
+    last_error: Annotated[str | None, Meta(description="stays when the tracker works again")]
+    last_error_at: Annotated[Timestamp | None, Meta(description="when that error began")]
+
+
 class JobView(Struct, frozen=True, kw_only=True):
     """A job with its run as it stands."""
 
@@ -175,6 +186,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     result: ResultView | None
+    trackers: dict[str, TrackerView] = {}
     trace_id: Annotated[
         str | None, Meta(description="of its OpenTelemetry trace; null if it has none")
     ] = None
@@ -260,6 +272,7 @@ def job_view(
         ),
         incidents=job.failures,
         result=_result_view(job),
+        trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
@@ -421,6 +434,17 @@ def _result_view(job: Job) -> ResultView | None:
         not_finite=not_finite(one.metrics),
         checkpoint_step=one.checkpoint_step,
         duration_s=one.duration_s,
+    )
+
+
+def _tracker_view(one: tracking.Progress) -> TrackerView:
+    return TrackerView(
+        status=one.status,
+        link=one.link or None,
+        step=one.step,
+        incomplete=one.incomplete,
+        last_error=one.error or None,
+        last_error_at=timestamp_or_none(one.error_at),
     )
 
 
