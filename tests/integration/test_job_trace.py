@@ -91,6 +91,7 @@ async def test_jobs_are_in_the_trace_of_their_client_whoever_leads(
 ) -> None:
     with contextlib.closing(Collector()) as collector:
         flags = [*SLOW_NODES, "--otlp-endpoint=env", "--log-format=json", "--log-level=debug"]
+        flags.append("--hang-floor-ms=600000")  # the script only waits
         options = warm(environ={"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url}, arguments=flags)
         async with LocalCluster(
             tmp_path, learners=1, slots=(0, 0, 0, 2), auth=True, **options
