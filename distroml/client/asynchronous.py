@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Sequence
+from typing import Self
 
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.base import job_path
@@ -69,7 +70,7 @@ class AsyncClient(
         target = find_target(urls, token=token, ca_file=ca_file, allow_http=allow_http)
         self._transport = Transport(target, timeout_s)
 
-    async def __aenter__(self) -> AsyncClient:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:

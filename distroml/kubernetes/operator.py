@@ -7,7 +7,7 @@ import logging
 import time
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import aiohttp
 import kopf
@@ -96,7 +96,7 @@ class Controller:
             raise kopf.TemporaryError(error.detail, delay=self._interval_s) from None
         for event in status.events(old, new):
             _log.info("%s/%s: %s", meta["namespace"], meta["name"], event.reason)
-            kopf.event(kopf.Body(resource), **event._asdict())
+            kopf.event(kopf.Body(cast(kopf.RawBody, resource)), **event._asdict())
 
 
 async def operate(
