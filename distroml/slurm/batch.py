@@ -64,6 +64,7 @@ class Batch:
     max_requeues: int
     say: Callable[[str], None]
     _interruption: Interruption | None = field(default=None, init=False)
+    _is_saved: bool = field(default=False, init=False)
     _has_begun: bool = field(default=False, init=False)
 
     async def run(self) -> int:
@@ -76,8 +77,8 @@ class Batch:
             if not work.cancelled() and (code := work.result()) is not None:
                 return code
             self.say(f"{self._interruption}.")
-        if not self.arguments and self._has_begun and not self.state.handover().paused:
-            return 0
+        if not self.arguments and self._is_saved and not self.state.handover().paused:
+            return 0  # there is nothing to resume
         if obstacle := self._why_not_requeue():
             self.say(f"Not requeued: {obstacle}. The same sbatch command resumes the run.")
         else:
@@ -221,6 +222,7 @@ class Batch:
 
     async def _pause(self, client: AsyncClient) -> None:
         await runs.pause_all(client, self.state)
+        self._is_saved = True
         with contextlib.suppress(Unavailable):
             for job in await runs.listed(client, status=JobStatus.PAUSED):
                 self.say(_progress(job))

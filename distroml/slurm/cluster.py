@@ -21,6 +21,8 @@ from distroml.slurm.step import Step
 
 START_LIMIT_S: Final = 600.0
 """Many hosts that load torch from one file system take minutes."""
+CALL_TIMEOUT_S: Final = 120.0
+"""Generous, because a call that fails can cost an allocation that was long waited for."""
 LOOK_LIMIT_S: Final = 5.0
 POLL_S: Final = 0.5
 
@@ -93,7 +95,7 @@ async def started(
     token = files.admin_token.read_text().strip()
     async with CredentialsFile(state.credentials).editing() as logins:
         logins[:] = [Login(urls=urls, token=token, authorities=files.ca.read_text())]
-    async with AsyncClient(urls, token=token, ca_file=files.ca) as client:
+    async with AsyncClient(urls, token=token, ca_file=files.ca, timeout_s=CALL_TIMEOUT_S) as client:
         cluster = Cluster(nodes, client, step)
         await cluster.wait_for_nodes(to_train=False)
         yield cluster

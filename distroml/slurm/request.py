@@ -21,6 +21,7 @@ from distroml.client import Json
 from distroml.client.logins import FILE_VARIABLE
 from distroml.errors import Conflict, InvalidSpec
 from distroml.model import TERMINAL, JobStatus
+from distroml.slurm.cluster import CALL_TIMEOUT_S
 
 TAG: Final = "slurm-request"
 """Its value is the request's digest. It enters the log with the job, so no crash can have a job submitted twice."""
@@ -75,6 +76,7 @@ async def _submit(arguments: Sequence[str], credentials: Path) -> tuple[Json, st
     environ = {name: text for name, text in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "distroml.cli.main", "--json", "submit", "--detach"),
+        f"--timeout={CALL_TIMEOUT_S}",
         *arguments,
         env=environ | {FILE_VARIABLE: str(credentials)},
         stdin=DEVNULL,

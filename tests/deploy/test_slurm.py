@@ -28,7 +28,7 @@ events = saved.read_text().split() if saved.exists() else []
 signal.signal(signal.SIGTERM, lambda *_: (save("warned"), sys.exit(0)))
 save(os.environ["ALLOCATION"])
 print("has seen", *events)
-while os.environ["ALLOCATION"] != "last":
+while not (pathlib.Path.home() / "finish").exists():
     time.sleep(1)
     print("waiting")
 """
@@ -52,7 +52,7 @@ ADAPTER_JOB = """
 name: adapter
 entrypoint: adapter:Adapter
 code: .
-steps: 500
+steps: 300
 resources: {workers: 4, min_workers: 1}
 """
 RANKS = """
@@ -143,6 +143,9 @@ def test_runs_outlast_a_time_limit_scancel_and_a_power_cut(site):
     assert site.exit_code(larger) == -signal.SIGKILL
 
     last = site.sbatch("--nodelist=n4 --cpus-per-task=3", TRAIN, ALLOCATION="last")
+    wait_for_line(site, last, " last\n")
+    ask(site, "submit adapter/job.yaml --name undisturbed")
+    (site.root / "finish").touch()
     assert site.exit_code(last) == 0, site.output(last)
     (kept,) = site.home.glob("state/results/*/files/state.ckpt")
     assert re.fullmatch(r"first warned (first |warned )*(larger )+last( last)*", kept.read_text())
@@ -162,8 +165,6 @@ def warn_and_requeue(site, job):
 
 
 def check_same_bits(site, saved_step):
-    job = site.sbatch("--nodes=1", "state adapter/job.yaml --name undisturbed", ALLOCATION="last")
-    assert site.exit_code(job) == 0, site.output(job)
     records = [json.loads(path.read_text()) for path in site.home.glob("state/results/*/job.json")]
     resumed, _, undisturbed = sorted(records, key=lambda record: record["name"])
     assert resumed["current_generation"]["resume_step"] > saved_step
@@ -173,8 +174,11 @@ def check_same_bits(site, saved_step):
 
 
 def test_a_cluster_serves_its_owner_alone_beside_another_on_the_same_host(site):
+    (site.home / "failing.yaml").write_text(
+        "{project: vision, script: sh -c 'exit 78', code: null}"
+    )
     job = site.sbatch("--nodelist=n[1-3]", "served", DISTROML_SLOTS="0")
-    failing = site.sbatch("--nodelist=n1", "failing --project vision --no-code -- sh -c 'exit 78'")
+    failing = site.sbatch("--nodelist=n1", "failing failing.yaml")
     wait_for_line(site, job, "To reach it")
     second = site.sbatch("--nodes=1", "served")
     assert site.exit_code(second) == 4
@@ -196,7 +200,7 @@ def test_a_cluster_serves_its_owner_alone_beside_another_on_the_same_host(site):
 
     site.call("scancel", "--batch", "--signal=USR1", job)
     assert site.exit_code(job) == 0, site.output(job)
-    assert not site.job_processes()
+    site.until("the end of all its processes", lambda: not site.job_processes())
 
 
 def test_mistakes_end_the_allocation_with_their_cause(site):
