@@ -6,6 +6,7 @@ import importlib.util
 import os
 import re
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from distroml.config.settings import NodeSettings
 from distroml.consensus.peers import Address
@@ -36,6 +37,17 @@ def certificate_of(settings: NodeSettings) -> ServerCertificate | None:
             field="https",
         )
     return ServerCertificate(_path(settings.tls_cert), _path(settings.tls_key), setting="tls")
+
+
+def certificate_warning(certificate: ServerCertificate | None, http_url: str) -> str:
+    """Empty if it fits the node's URL. No error, since a proxy with its own certificate may answer there."""
+    host = urlsplit(http_url).hostname or ""
+    if certificate is None or certificate.covers(host):
+        return ""
+    return (
+        f"the API's certificate {certificate.path} lacks {host}, so clients refuse it at {http_url}; "
+        f"make one with 'distroml certs node --host {host}', or set --http-url to a name that it has"
+    )
 
 
 def check_guarded(http: Address, *, tls: bool, tokens: bool) -> None:

@@ -9,6 +9,7 @@ import logging
 import os
 import time
 
+from distroml.config.api_security import certificate_warning
 from distroml.node.composition import Composition
 from distroml.node.endings import (
     STOP_LIMIT_S,
@@ -124,6 +125,8 @@ class Node(Composition):
             self.config.slots,
             self.config.data_dir,
         )
+        if warning := certificate_warning(self.config.certificate, self.config.http_url):
+            _log.warning("%s", warning)
         gc.freeze()  # imported objects never become garbage, so stop rescanning them
         tasks = (
             converge,
