@@ -23,7 +23,7 @@ from distroml.security.certificates import require_extra
 from distroml.ssh.connection import listed
 from distroml.ssh.down import stop_nodes
 from distroml.ssh.hosts_file import read_hosts
-from distroml.ssh.plan import with_options
+from distroml.ssh.plan import DEFAULT_NAME, down_command, with_options
 from distroml.ssh.release import release_of
 from distroml.ssh.saved import SavedCluster
 from distroml.ssh.up import start_nodes, wait_until_ready
@@ -37,7 +37,7 @@ def up(
     hosts_file: Path,
     /,
     *,
-    cluster: str = "default",
+    cluster: str = DEFAULT_NAME,
     install: str | None = None,
     python: str | None = None,
     config: Path | None = None,
@@ -95,7 +95,7 @@ def up(
 
 
 def down(
-    *nodes: str, cluster: str = "default", delete: bool = False, force: bool = False, ctx: Ctx
+    *nodes: str, cluster: str = DEFAULT_NAME, delete: bool = False, force: bool = False, ctx: Ctx
 ) -> int:
     """Stop nodes that 'distroml up' has started. Their jobs and checkpoints are kept.
 
@@ -120,8 +120,8 @@ def down(
     ctx.show({"nodes": states, "failed": failures}, *(f"{name}: {states[name]}" for name in states))
     if failures and not force:
         raise Unavailable(
-            "These nodes may still run. Try again, or forget a lost host with 'distroml down NODE "
-            f"--delete --force'.{listed(failures)}"
+            "These nodes may still run. Try again, or forget a lost host with "
+            f"'{down_command(cluster)} NODE --delete --force'.{listed(failures)}"
         )
     if failures:
         note(f"Forgotten, but neither stopped nor deleted: {', '.join(failures)}.")

@@ -13,6 +13,7 @@ from distroml.security.trust import is_loopback
 from distroml.ssh.hosts_file import Host
 from distroml.ssh.release import Release
 
+DEFAULT_NAME: Final = "default"
 FIVE_VOTERS_FROM_HOSTS: Final = 10
 _FIXED: Final = ("dir", "peer_port", "http_port")
 _OWN_SETTINGS: Final = frozenset(
@@ -41,6 +42,11 @@ class Cluster(Struct, frozen=True, kw_only=True):
     def url(self, host: Host) -> str:
         """Of a node's API."""
         return f"https://{_at(host.address, self.http_port)}"
+
+
+def down_command(cluster: str) -> str:
+    """For advice, which must not lead to another cluster being stopped."""
+    return "distroml down" + ("" if cluster == DEFAULT_NAME else f" --cluster {cluster}")
 
 
 def with_options(cluster: Cluster, options: Mapping[str, Any]) -> Cluster:

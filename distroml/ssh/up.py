@@ -16,7 +16,7 @@ from distroml.security.certificates import LOCAL_HOSTS
 from distroml.ssh import plan
 from distroml.ssh.connection import CALL_TIMEOUT_S, address_of, call, listed, on_each
 from distroml.ssh.hosts_file import Host
-from distroml.ssh.plan import Cluster
+from distroml.ssh.plan import Cluster, down_command
 from distroml.ssh.saved import SavedCluster
 
 _T = TypeVar("_T")
@@ -60,7 +60,7 @@ def start_nodes(
     if old := [name for name in current if not current[name] and name not in started]:
         note(
             f"Still running with earlier settings, certificate or version: {', '.join(old)}. "
-            "Restart one at a time: 'distroml down NODE', then 'distroml up' again."
+            f"Restart one at a time: '{down_command(cluster.name)} NODE', then this command again."
         )
     if absent := [name for name in cluster.hosts if name not in facts]:
         note(f"Not in the hosts file, and left alone: {', '.join(absent)}.")
@@ -88,7 +88,7 @@ def wait_until_ready(cluster: Cluster, names: Sequence[str], wait_s: float) -> N
     _, failures = on_each((cluster.hosts[name] for name in names), wait)
     if failures:
         raise Unavailable(
-            f"Not all nodes are ready; 'distroml down' stops those that run.{listed(failures)}"
+            f"Not all nodes are ready; '{down_command(cluster.name)}' stops those that run.{listed(failures)}"
         )
 
 
@@ -115,7 +115,7 @@ def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any])
             failures[name] = f"it is the same machine as {first}. Keep one of the two lines."
         elif replace(was, slots=host.slots) != host and not facts[name]["known"]:
             failures[name] = (
-                f"this node may still run at {was.address}. First run 'distroml down {name} "
+                f"this node may still run at {was.address}. First run '{down_command(before.name)} {name} "
                 "--delete', with --force if that host is lost."
             )
     return failures
