@@ -65,6 +65,8 @@ class Project(Struct, frozen=True, gc=False, kw_only=True):
     """The most memory that one of its workers may use, with all that it starts."""
     worker_cpus: float | None = None
     """The same for processor time, in processors."""
+    uid: str = ""
+    """Tells it from earlier projects of its name, whose runs may be in the archive."""
 
 
 class QuotaPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):

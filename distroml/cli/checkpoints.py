@@ -44,7 +44,13 @@ def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
     page = ctx.run(work)
     if ctx.json:
         print_json(page)
-        return 0
+    else:
+        show_checkpoints(page)
+    return 0
+
+
+def show_checkpoints(page: Json) -> None:
+    """Print the table of a job's checkpoints."""
     print_table(
         (
             "STEP",
@@ -71,7 +77,6 @@ def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
         empty=_NONE,
         right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "METRIC"),
     )
-    return 0
 
 
 @checkpoint.command(sort_key=1)

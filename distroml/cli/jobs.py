@@ -37,13 +37,13 @@ def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
     if ctx.json:
         print_json(page)
         return 0
-    _show_jobs(page["jobs"])
+    show_jobs(page["jobs"])
     if page.get("next_cursor"):
         note(f"There are more than {limit} jobs; see --limit.")
     return 0
 
 
-def _show_jobs(listed: list[Json]) -> None:
+def show_jobs(listed: list[Json]) -> None:
     """Project, group and tags have a column only where some job has one."""
     used = [
         name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
@@ -90,7 +90,13 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     found = ctx.run(lambda client: find_job(client, job_id))
     if ctx.json:
         print_json(found)
-        return 0
+    else:
+        show_job(found)
+    return 0
+
+
+def show_job(found: Json) -> None:
+    """Print a job for people."""
     shown = {**found, "status": shown_status(found)}
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
@@ -105,7 +111,6 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     if workers := found.get("workers"):
         say()
         _show_workers(workers)
-    return 0
 
 
 def _program(job: Json) -> Iterator[tuple[str, object]]:

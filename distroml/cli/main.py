@@ -89,6 +89,7 @@ _GROUPS = {
         "experiments:experiments": "Search runs by metrics, parameters and tags.",
         "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
         "experiments:compare": "Show runs side by side.",
+        "archive:archive": "List, show and erase runs in the database, also forgotten ones.",
         "housekeeping:label": "Change tags, notes or group of a job.",
     },
     "Accounts and projects": {
@@ -116,6 +117,7 @@ _GLOBAL = Group("Global options", sort_key=len(_GROUPS))
 _WITH_COMMANDS = frozenset(
     {
         "accounts:token",
+        "archive:archive",
         "checkpoints:checkpoint",
         "workers:workers",
         "projects:project",

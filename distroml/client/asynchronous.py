@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Self
 
 from distroml.client.calls.accounts import AccountCalls
+from distroml.client.calls.archive import ArchiveCalls
 from distroml.client.calls.base import job_path
 from distroml.client.calls.checkpoints import CheckpointCalls
 from distroml.client.calls.cluster import ClusterCalls
@@ -40,6 +41,7 @@ class AsyncClient(
     PausingCalls,
     ProjectCalls,
     RecordCalls,
+    ArchiveCalls,
     SignInCalls,
     WebhookCalls,
     WorkerGroupCalls,

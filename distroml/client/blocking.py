@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.calls.accounts import BlockingAccountCalls
+from distroml.client.calls.archive import BlockingArchiveCalls
 from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S, BlockingCheckpointCalls
 from distroml.client.calls.cluster import BlockingClusterCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls
@@ -39,6 +40,7 @@ class Client(
     BlockingPausingCalls,
     BlockingProjectCalls,
     BlockingRecordCalls,
+    BlockingArchiveCalls,
     BlockingSignInCalls,
     BlockingWebhookCalls,
     BlockingWorkerGroupCalls,

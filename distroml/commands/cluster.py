@@ -47,4 +47,19 @@ class TransferLeadership(Requested, frozen=True, gc=False, kw_only=True):
     name: str
 
 
-ClusterCommand = RegisterNode | SetNodeStatus | RaiseLevel | TransferLeadership
+class IdentifyCluster(Command, frozen=True, gc=False, kw_only=True):
+    """Give the cluster a uid, unless it has one."""
+
+    uid: str
+
+
+class EraseRun(Requested, frozen=True, gc=False, kw_only=True):
+    """A forgotten run is about to be deleted from the database; this is only for the audit trail."""
+
+    job_id: str
+    project: str
+
+
+ClusterCommand = (
+    IdentifyCluster | EraseRun | RegisterNode | SetNodeStatus | RaiseLevel | TransferLeadership
+)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from distroml.config.addresses import check_loopback, http_url_of, parse_address, place_of
 from distroml.config.api_security import certificate_of, check_guarded, oidc_of
+from distroml.config.database import check_database
 from distroml.config.own_name import host_name, name_for, usual_directory
 from distroml.config.settings import ENV_PREFIX, NodeSettings
 from distroml.config.sources import read
@@ -120,6 +121,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             f"log_format must be text or json, not '{settings.log_format}'.", field="log_format"
         )
     _check_timing(settings)
+    check_database(settings)
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
     place = place_of(settings)

@@ -320,6 +320,16 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="allow other addresses than loopback, although there is no TLS and no token"
         ),
     ] = False
+    database_url: Annotated[
+        str,
+        Meta(
+            description="PostgreSQL database that gets a copy of all runs, such as postgresql://distroml@db/runs, "
+            "without a password; needs distroml[postgres]"
+        ),
+    ] = ""
+    database_password_file: Annotated[
+        str, Meta(description="file with the password for --database-url; read at each connect")
+    ] = ""
     otlp_endpoint: Annotated[
         str,
         Meta(

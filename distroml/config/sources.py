@@ -38,6 +38,7 @@ _PATHS = frozenset(
         "https_key",
         "oidc_ca",
         "admin_token_file",
+        "database_password_file",
     )
 )
 _ENVIRONMENT = "environment"

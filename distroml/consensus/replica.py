@@ -34,6 +34,7 @@ class Replica:
     def __init__(self) -> None:
         self.state = ClusterState()
         self._listeners: list[Listener] = []
+        self._syncs: list[Callable[[], None]] = []
         self._events: dict[str, deque[Event]] = {}
         """By job, the one that changed last at the end."""
         self._events_kept = 0
@@ -44,6 +45,10 @@ class Replica:
         Without an entry a snapshot replaced the state: anything may have changed.
         """
         self._listeners.append(listener)
+
+    def before_snapshot(self, sync: Callable[[], None]) -> None:
+        """Call ``sync`` before a snapshot is taken or installed: no restart replays the entries before it."""
+        self._syncs.append(sync)
 
     def apply(self, index: int, data: bytes) -> None:
         """Apply one committed entry. Total: what cannot be done becomes a refused outcome.
@@ -66,6 +71,7 @@ class Replica:
 
     def snapshot(self) -> bytes:
         """The state's encoding, for a Raft snapshot."""
+        self._sync()
         return encode_state(self.state)
 
     def restore(self, index: int, blob: bytes) -> None:
@@ -83,10 +89,15 @@ class Replica:
                         job_id
                     )  # changed by an entry that this node never saw, so events are missing
             self._tell(None, Outcome(index), ())
+            self._sync()
 
     def recent_events(self, job_id: str) -> Iterable[Event]:
         """The last events of a job in order, at most ``MAX_EVENTS_PER_JOB``."""
         return tuple(self._events.get(job_id, ()))
+
+    def _sync(self) -> None:
+        for sync in self._syncs:
+            sync()
 
     def _keep(self, events: tuple[Event, ...]) -> None:
         for event in events:

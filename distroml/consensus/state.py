@@ -82,6 +82,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     project_totals: dict[str, ProjectTotals] = {}
     node_failures: dict[str, int] = {}
     """By node: how many failures of jobs began there."""
+    uid: str = ""
+    """Random, unlike the setting ``cluster_id``: tells clusters apart in one database. Empty until one is used."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

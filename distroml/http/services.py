@@ -8,7 +8,16 @@ store; tests implement it in memory. Everything here is called in the event loop
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol
@@ -24,6 +33,7 @@ from distroml.http.metrics.tally import Tally
 from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
 from distroml.reports import NodeReport
+from distroml.runtime.archive.found import ArchivedRun, Points, Search
 from distroml.runtime.blobs.possession import Sender
 from distroml.runtime.blobs.uploads import Upload
 from distroml.runtime.checkpoint.examination import FileCheck, Survey
@@ -102,6 +112,10 @@ class Series(Struct, frozen=True, kw_only=True):
     """Points before thinning."""
     whole_from_step: int = 0
     """The first step from which all points are kept; 0 if the whole range is."""
+
+
+ReadSeries = Callable[[str, int, int | None, int], Awaitable[Series]]
+"""``History.metric_series`` of one job."""
 
 
 class LatestMetrics(Struct, frozen=True, kw_only=True):
@@ -207,6 +221,17 @@ class JobFiles(Protocol):
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]: ...
 
 
+class Archive(Protocol):
+    """The cluster's runs in the database. Raises ``Unavailable``."""
+
+    async def runs(self, search: Search) -> list[ArchivedRun]: ...
+    async def latest_metrics(self, run: ArchivedRun, limit: int) -> dict[str, float]: ...
+    async def metric_series(
+        self, run: ArchivedRun, name: str, from_step: int, to_step: int | None, max_points: int
+    ) -> Points: ...
+    async def erase(self, run: ArchivedRun) -> None: ...
+
+
 class Services(Protocol):
     """One node, as the HTTP layer sees it."""
 
@@ -226,6 +251,8 @@ class Services(Protocol):
     def uploads(self) -> Uploads: ...
     @property
     def job_files(self) -> JobFiles: ...
+    @property
+    def archive(self) -> Archive | None: ...
     @property
     def tally(self) -> Tally: ...
     @property

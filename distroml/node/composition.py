@@ -11,6 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import ChainMap
+from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from distroml.commands import Entry, Outcome, first_entry
 from distroml.config.checked import (
@@ -59,6 +62,9 @@ from distroml.runtime.tracking.follower import Sources
 from distroml.runtime.tracking.opening import Sinks
 from distroml.runtime.tracking.service import TrackingService
 from distroml.runtime.worker_groups.heartbeats import Heartbeats
+
+if TYPE_CHECKING:
+    from distroml.node.archive import NodeArchive
 
 CONFIRM_TIMEOUT_S = 5.0
 """How long the garbage collector waits to learn that this node's state is up to date."""
@@ -127,8 +133,9 @@ class Composition:
             self.history,
             self.links,
             peers=self.links.peers.keys,
-            known_jobs=lambda: self.replica.state.jobs.keys(),
+            known_jobs=self._jobs_with_history,
         )
+        self.archive = self._build_archive() if settings.database_url else None
         self.barriers = BarrierWire(
             node=config.name,
             links=self.links,
@@ -277,6 +284,7 @@ class Composition:
                 heartbeats=self.heartbeats,
                 comparison=self.comparison,
                 notifier=self.notifier,
+                archive=self.archive,
             )
         )
         self.tracking = TrackingService(
@@ -297,6 +305,16 @@ class Composition:
         self._converge_due = asyncio.Event()
         self._broken = asyncio.Event()
         self._breakage = ""
+
+    def _build_archive(self) -> NodeArchive:
+        from distroml.node.archive import NodeArchive  # asyncpg is an extra
+
+        release = self.replicator.forget
+        return NodeArchive(self.config, self.replica, self.proposer, self.history, release)
+
+    def _jobs_with_history(self) -> Collection[str]:
+        jobs = self.replica.state.jobs
+        return ChainMap(jobs, self.archive.pending) if self.archive else jobs
 
     def _wire(self) -> None:
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
@@ -337,7 +355,8 @@ class Composition:
             self.replicator.sweep()  # a snapshot may have removed jobs without events
         for event in events:
             if event.type == "removed" and event.job_id is not None:
-                self.replicator.forget(event.job_id)
+                if event.job_id not in self._jobs_with_history():
+                    self.replicator.forget(event.job_id)
                 self.services.history.forget(event.job_id)
 
     def _compare(self, state: ClusterState) -> None:

@@ -15,6 +15,8 @@ def counters_of(parts: Parts) -> Iterable[Counter]:
     yield from _labelled(parts)
     yield from _plain(parts)
     yield from _blob_counters(parts.blobs)
+    if parts.archive is not None:
+        yield from parts.archive.counters()
 
 
 def _labelled(parts: Parts) -> Iterable[Counter]:

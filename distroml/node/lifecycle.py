@@ -72,6 +72,9 @@ class Node(Composition):
 
         Returns the tasks without which this node must not go on.
         """
+        if self.archive is not None:  # first, so that it claims a removed job's history in time
+            with directory_errors(self.config):
+                await stack.enter_async_context(self.archive.running())
         self._wire()
         self._observe(stack)
         with directory_errors(self.config):
@@ -165,6 +168,8 @@ class Node(Composition):
         if self.raft.is_leader and len(self.config.voters) > 1:
             with contextlib.suppress(Exception):
                 await self.raft.transfer_leadership(timeout_s=FAREWELL_TIMEOUT_S)
+        if self.archive is not None:
+            await self.archive.drain()
 
     async def _converge(self) -> None:
         while True:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -25,6 +26,9 @@ from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
 from distroml.runtime.worker_groups.heartbeats import Heartbeats
+
+if TYPE_CHECKING:
+    from distroml.node.archive import NodeArchive
 
 
 class Parts(Struct, frozen=True, kw_only=True):
@@ -53,3 +57,4 @@ class Parts(Struct, frozen=True, kw_only=True):
     heartbeats: Heartbeats
     comparison: Comparison
     notifier: Notifier
+    archive: NodeArchive | None

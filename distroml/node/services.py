@@ -43,6 +43,7 @@ class NodeServices:
         self.tally = Tally(self.state, self.caught_up)
         self.history = HistoryView(parts.history, parts.replicator.caught_up)
         self.files = parts.files
+        self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
         chosen = parts.config.settings

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from distroml.accounts import Actor, Caller, Role
 from distroml.commands import accounts as c
-from distroml.commands.cluster import TransferLeadership
+from distroml.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
 
 _ID = st.sampled_from(["one", "two", "three"])
 _BY = st.none() | st.builds(Actor, name=st.just("researcher"), token_id=_ID)
@@ -23,5 +23,7 @@ ACCOUNT_COMMANDS = st.one_of(
     st.builds(c.RecordTokenUse, used_at=st.dictionaries(_ID, _TIME)),
     st.builds(c.OpenSession, caller=_CALLER, by=_BY),
     st.builds(c.CloseSession, session=_ID, by=_BY),
+    st.builds(IdentifyCluster, uid=_ID),
+    st.builds(EraseRun, job_id=_ID, project=_ID, by=_BY),
     st.builds(TransferLeadership, name=_ID, by=_BY),
 )

@@ -1,4 +1,4 @@
-"""The cluster as a whole: which level it works at."""
+"""The cluster as a whole: its uid, and which level it works at."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml import commands as c
-from distroml.commands.cluster import TransferLeadership
+from distroml.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
 
@@ -18,8 +18,17 @@ def _raise_level(state: ClusterState, context: Context, command: c.RaiseLevel) -
     return Change(replace(state, level=command.level))
 
 
-def _only_audited(state: ClusterState, context: Context, command: TransferLeadership) -> Change:
+def _identify(state: ClusterState, context: Context, command: IdentifyCluster) -> Change:
+    return Change(replace(state, uid=state.uid or command.uid))
+
+
+def _only_audited(state: ClusterState, context: Context, command: c.Requested) -> Change:
     return Change(state)
 
 
-HANDLERS: Final[Handlers] = {c.RaiseLevel: _raise_level, TransferLeadership: _only_audited}
+HANDLERS: Final[Handlers] = {
+    c.RaiseLevel: _raise_level,
+    TransferLeadership: _only_audited,
+    EraseRun: _only_audited,
+    IdentifyCluster: _identify,
+}

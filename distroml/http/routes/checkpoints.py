@@ -10,6 +10,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import groupby
 from typing import Annotated, Literal
 
@@ -32,6 +33,7 @@ from distroml.http.attachments import attachment, send
 from distroml.http.limits import Query, Read
 from distroml.http.patience import patient_answer
 from distroml.http.problems import from_outcome
+from distroml.http.services import ReadSeries
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
 from distroml.http.views import checkpoints as views
 from distroml.http.views import jobs as job_views
@@ -81,7 +83,12 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 async def get_checkpoints(call: Call, query: Read) -> web.StreamResponse:
     """Checkpoints whose commit is in the log and that are kept, oldest first."""
     job = job_of(call)
-    diverged = await _diverged_metrics(call, job)
+    return await checkpoints_response(job, partial(call.services.history.metric_series, job.job_id))
+
+
+async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
+    """The checkpoints of a job of the cluster or the archive."""
+    diverged = await _diverged_metrics(job, read)
     return json_response(
         views.CheckpointList(
             job_id=job.job_id,
@@ -98,15 +105,17 @@ async def get_checkpoint(call: Call, query: Read) -> web.StreamResponse:
     one = _checkpoint_of(call, job)
     async with _read_of(call, one):
         manifest = await call.services.files.describe(one)
-    diverged = await _diverged_metrics(call, job)
+    diverged = await _diverged_metrics(
+        job, partial(call.services.history.metric_series, job.job_id)
+    )
     return json_response(views.checkpoint_detail(job, one, manifest, diverged))
 
 
-async def _diverged_metrics(call: Call, job: Job) -> dict[int, str]:
+async def _diverged_metrics(job: Job, read: ReadSeries) -> dict[int, str]:
     if all(one.metric is not None for one in job.checkpoints):
         return {}
     name, newest = job.spec.checkpointing.best_metric, max(one.step for one in job.checkpoints)
-    series = await call.services.history.metric_series(job.job_id, name, 0, newest, MAX_POINTS)
+    series = await read(name, 0, newest, MAX_POINTS)
     return views.diverged_metrics(job, series)
 
 

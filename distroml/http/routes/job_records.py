@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from aiohttp import web
@@ -9,11 +10,13 @@ from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
 from distroml.http.limits import Read
+from distroml.http.services import LatestMetrics, ReadSeries
 from distroml.http.streams.sending import LogStreamQuery, StreamQuery, events, log_stream, stream
 from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 from distroml.http.views import jobs as views
 from distroml.http.views.incidents import IncidentList, incident_view
 from distroml.http.views.series import SeriesView, series_view
+from distroml.model import Job
 
 MAX_METRIC_NAMES = 64
 
@@ -66,19 +69,23 @@ class LogsView(Struct, frozen=True, kw_only=True):
 
 async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
     """Metrics over steps."""
-    job = job_of(call)
+    job, history = job_of(call), call.services.history
+    known = await history.latest_metrics(job.job_id)
+    return await metrics_response(job, query, known, partial(history.metric_series, job.job_id))
+
+
+async def metrics_response(
+    job: Job, query: MetricsQuery, known: LatestMetrics, read: ReadSeries
+) -> web.Response:
+    """The metrics of a job of the cluster or the archive."""
     if query.to_step is not None and query.to_step < query.from_step:
         raise InvalidRequest(
             f"to_step ({query.to_step}) is before from_step ({query.from_step}).", field="to_step"
         )
-    history = call.services.history
-    known = await history.latest_metrics(job.job_id)
     names = list(known.values)
     series = []
     for name in dict.fromkeys(query.name or names[:MAX_METRIC_NAMES]):
-        one = await history.metric_series(
-            job.job_id, name, query.from_step, query.to_step, query.max_points
-        )
+        one = await read(name, query.from_step, query.to_step, query.max_points)
         series.append(series_view(name, one))
     latest = views.with_result(job, known.values)
     return json_response(

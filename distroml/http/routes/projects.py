@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Iterable
 
 from aiohttp import web
@@ -40,7 +41,8 @@ async def create_project(call: Call, query: Query) -> web.StreamResponse:
     """Make a project. Tokens with a role in it make its members."""
     new = await body_as(call, NewProject)
     _check_stores(new)
-    command = CreateProject(**write_fields(call, new), project=patched(Project(name=new.name), new))
+    project = patched(Project(name=new.name, uid=secrets.token_hex(8)), new)
+    command = CreateProject(**write_fields(call, new), project=project)
     response = await _project_response(call, new.name, await proposed(call, command))
     response.set_status(201)
     response.headers["Location"] = f"/api/projects/{new.name}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from distroml.http.routes import (
+    archive,
     audit,
     checkpoints,
     cluster,
@@ -35,6 +36,7 @@ ROUTES: tuple[Route, ...] = (
     *summaries.ROUTES,
     *housekeeping.ROUTES,
     *experiments.ROUTES,
+    *archive.ROUTES,
     *checkpoints.ROUTES,
     *code.ROUTES,
     *files.ROUTES,

@@ -50,6 +50,13 @@ searchRuns                 401      200  200    200   200  200
 getRun                     401      404  200    200   200  200
 compareRuns                401      404  200    200   200  200
 
+listArchivedRuns           401      200  200    200   200  200
+getArchivedRun             401      404  200    200   200  200
+getArchivedMetrics         401      404  200    200   200  200
+getArchivedIncidents       401      404  200    200   200  200
+getArchivedCheckpoints     401      404  200    200   200  200
+eraseArchivedRun           401      404  403    403   409  409
+
 getCheckpoints             401      404  200    200   200  200
 getCheckpoint              401      404  200    200   200  200
 exportCheckpoint           401      404  200    200   200  200

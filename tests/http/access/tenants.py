@@ -20,6 +20,7 @@ from distroml.spec import JobSpec
 from distroml.webhooks import Webhook, webhook_id_at
 from distroml.worker_groups import ExternalWorker
 from tests.http.access.rules import CODE, MARKER, SAMPLES, Sample
+from tests.http.archive import ArchiveOfState
 from tests.http.auth.tokens import id_of, make_token
 from tests.http.callers import add_project, headers_of
 from tests.http.node import WAIT_S, Api, Reply, log_line, metric
@@ -35,6 +36,7 @@ class Tenants:
     def __init__(self, api: Api, world: BlobWorld, directory: Path) -> None:
         self.api, self.node = api, api.node
         node = self.node
+        node.archive = ArchiveOfState(node.state)
         add_project(node, "speech")
         node.submit(OWN_JOB, project="speech")
         node.apply(AllowWebhooks(add=("*.example",)))

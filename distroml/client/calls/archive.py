@@ -1,0 +1,80 @@
+"""The clients' methods for runs in the database. Each takes the id of a run or of its job."""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.transport import Json
+from distroml.errors import InvalidRequest
+
+_RUNS = "/api/archive/runs"
+
+
+class ArchiveCalls(Calls):
+    """A part of ``AsyncClient``."""
+
+    async def archived_runs(
+        self,
+        *,
+        project: str | None = None,
+        name: str | None = None,
+        forgotten: bool | None = None,
+        limit: int | None = None,
+        cursor: int | None = None,
+    ) -> Json:
+        """A page of runs, newest first, including those that the cluster has forgotten."""
+        params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
+        params["forgotten"] = None if forgotten is None else str(forgotten).lower()
+        return await self._transport.call("GET", _RUNS, params=params)
+
+    async def archived_run(self, run_id: str) -> Json:
+        """The document of ``job`` as the cluster last had it, with ``forgotten_at``."""
+        return await self._transport.call("GET", _path(run_id))
+
+    async def archived_metrics(
+        self,
+        run_id: str,
+        *,
+        name: str | None = None,
+        from_step: int | None = None,
+        to_step: int | None = None,
+        max_points: int | None = None,
+    ) -> Json:
+        """As ``metrics``."""
+        steps = {"from_step": from_step, "to_step": to_step, "max_points": max_points}
+        path = f"{_path(run_id)}/metrics"
+        return await self._transport.call("GET", path, params={"name": name, **steps})
+
+    async def archived_incidents(self, run_id: str) -> Json:
+        """As ``incidents``."""
+        return await self._transport.call("GET", f"{_path(run_id)}/incidents")
+
+    async def archived_checkpoints(self, run_id: str) -> Json:
+        """As ``checkpoints``. Their files may be gone."""
+        return await self._transport.call("GET", f"{_path(run_id)}/checkpoints")
+
+    async def erase_run(self, run_id: str) -> None:
+        """Delete a run from the database for good.
+
+        Raises:
+            Conflict: the cluster still has its job.
+        """
+        await self._transport.call("DELETE", _path(run_id), key=new_key())
+
+
+class BlockingArchiveCalls:
+    """The same for ``Client``."""
+
+    archived_runs = blocking(ArchiveCalls.archived_runs)
+    archived_run = blocking(ArchiveCalls.archived_run)
+    archived_metrics = blocking(ArchiveCalls.archived_metrics)
+    archived_incidents = blocking(ArchiveCalls.archived_incidents)
+    archived_checkpoints = blocking(ArchiveCalls.archived_checkpoints)
+    erase_run = blocking(ArchiveCalls.erase_run)
+
+
+def _path(run_id: str) -> str:
+    if not run_id.strip("."):
+        raise InvalidRequest("Give the id of a run or its job; see 'distroml archive ls'.")
+    return f"{_RUNS}/{quote(run_id, safe='')}"

@@ -1,0 +1,221 @@
+"""Runs in the database, including those that the cluster has forgotten."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from distroml.accounts import ALL_PROJECTS, Role
+from distroml.commands.cluster import EraseRun
+from distroml.errors import Conflict, NotFound, PermissionDenied
+from distroml.http import limits
+from distroml.http.job_pages import NamePattern, ProjectName
+from distroml.http.limits import Query
+from distroml.http.routes.checkpoints import checkpoints_response
+from distroml.http.routes.job_records import MetricsQuery, MetricsView, metrics_response
+from distroml.http.services import Archive, LatestMetrics, ReadSeries, Series
+from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.views.checkpoints import CheckpointList
+from distroml.http.views.incidents import IncidentList, incident_view
+from distroml.http.views.jobs import JobView, Timestamp, job_view, timestamp_or_none
+from distroml.http.writes import proposed
+from distroml.runtime.archive.found import ArchivedRun, Search
+from distroml.runtime.history.newest import Newest
+from distroml.runtime.history.queries import MAX_NAMES
+
+
+class ArchiveQuery(Query, frozen=True, kw_only=True):
+    """Parameters of a list of archived runs."""
+
+    project: ProjectName | None = None
+    name: NamePattern | None = None
+    forgotten: Annotated[bool, Meta(description="whether the cluster has forgotten it")] | None = (
+        None
+    )
+    limit: Annotated[int, Meta(ge=1, le=200, description="runs per page")] = 100
+    cursor: Annotated[int, Meta(ge=0, le=2**53, description="next_cursor of the last page")] | (
+        None
+    ) = None
+
+
+class ArchivedRunView(JobView, frozen=True, kw_only=True):
+    """A job as the cluster last had it. In a list, its metrics are only those of its result."""
+
+    forgotten_at: Timestamp | None
+
+
+class ArchivedRunList(Struct, frozen=True):
+    """A page of runs, newest first."""
+
+    runs: list[ArchivedRunView]
+    next_cursor: Annotated[int | None, Meta(description="null on the last page")]
+
+
+async def list_runs(call: Call, query: ArchiveQuery) -> web.StreamResponse:
+    """Runs, newest first."""
+    search = Search(
+        projects=_projects(call, Role.READ),
+        project=query.project,
+        name=query.name,
+        forgotten=query.forgotten,
+        submitted_before=query.cursor,
+        limit=query.limit + 1,
+    )
+    found = await _archive(call).runs(search)
+    page = found[: query.limit]
+    cursor = page[-1].job.submit_index if len(found) > len(page) else None
+    return json_response(ArchivedRunList([_view(run, {}) for run in page], cursor))
+
+
+async def get_run(call: Call, query: Query) -> web.StreamResponse:
+    """One run."""
+    run = await _run_of(call)
+    return json_response(_view(run, await _archive(call).latest_metrics(run, MAX_NAMES)))
+
+
+async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
+    """Metrics over steps."""
+    archive, run = _archive(call), await _run_of(call)
+    latest = list((await archive.latest_metrics(run, MAX_NAMES + 1)).items())
+    known = LatestMetrics(values=dict(latest[:MAX_NAMES]), complete=len(latest) <= MAX_NAMES)
+
+    return await metrics_response(run.job, query, known, _series_of(archive, run))
+
+
+async def get_incidents(call: Call, query: Query) -> web.StreamResponse:
+    """Failures and recoveries, oldest first."""
+    job = (await _run_of(call)).job
+    return json_response(IncidentList(job.job_id, list(map(incident_view, job.incidents))))
+
+
+async def get_checkpoints(call: Call, query: Query) -> web.StreamResponse:
+    """The checkpoints that the run had last."""
+    run = await _run_of(call)
+    return await checkpoints_response(run.job, _series_of(_archive(call), run))
+
+
+async def erase_run(call: Call, query: Query) -> web.StreamResponse:
+    """Delete a forgotten run, after the audit trail has recorded who asked for it."""
+    await limits.read_nothing(call.request, call.settings)
+    job = (await _run_of(call)).job
+    await call.services.read_barrier(call.settings.write_timeout_s)
+    runs = await _named(call, Role.ADMIN)
+    if not runs:
+        raise PermissionDenied(
+            f"This needs the role 'admin' in project '{job.project}'; ask its administrator."
+        )
+    if call.scope.job(job.job_id):
+        raise Conflict(f"The cluster still has job '{job.job_id}'; 'distroml rm' removes it.")
+    for run in runs:
+        project = call.services.state().project(run.job.project)
+        name = project.name if project and project.uid == run.project_uid else ""
+        await proposed(call, EraseRun(job_id=run.job.job_id, project=name))
+        await _archive(call).erase(run)
+    return web.Response(status=204)
+
+
+def _archive(call: Call) -> Archive:
+    if call.services.archive is None:
+        raise NotFound("There is no archive: this node was started without --database-url.")
+    return call.services.archive
+
+
+def _projects(call: Call, role: Role) -> dict[str, str] | None:
+    """The uids of the projects where the caller has ``role``; None: all, removed ones too."""
+    caller = call.caller
+    if caller.may(role, ALL_PROJECTS):
+        return None
+    projects = map(call.services.state().project, caller.roles)
+    return {one.name: one.uid for one in projects if one and caller.may(role, one.name)}
+
+
+async def _named(call: Call, role: Role) -> list[ArchivedRun]:
+    """The path's run, and the imports of its checkpoints, which have the same ids."""
+    search = Search(projects=_projects(call, role), reference=call.request.match_info["run_id"])
+    return await _archive(call).runs(search)
+
+
+async def _run_of(call: Call) -> ArchivedRun:
+    if found := await _named(call, Role.READ):
+        return min(found, key=lambda run: run.job.imported)
+    raise NotFound(
+        f"The archive has no run {call.request.match_info['run_id'][:100]!r}; see 'distroml archive ls'.",
+        field="run_id",
+    )
+
+
+def _series_of(archive: Archive, run: ArchivedRun) -> ReadSeries:
+    async def read(name: str, from_step: int, to_step: int | None, most: int) -> Series:
+        return Series(**asdict(await archive.metric_series(run, name, from_step, to_step, most)))
+
+    return read
+
+
+def _view(run: ArchivedRun, metrics: dict[str, float]) -> ArchivedRunView:
+    shown = job_view(run.job, {}, Newest(step=run.step, values=metrics), run.job.changed_at)
+    step = shown.step if run.job.terminal else max(shown.step, run.step)
+    fields = asdict(shown) | {"step": step, "workers": [], "eta_s": None}
+    return ArchivedRunView(**fields, forgotten_at=timestamp_or_none(run.forgotten_at))
+
+
+def _read(path: str, name: str, summary: str, body: type, **more: Any) -> Route:
+    return Route(
+        method="GET",
+        path=f"/api/archive/runs{path}",
+        name=name,
+        summary=summary,
+        tag="archive",
+        access=Access.READ,
+        answers=(Answer(200, summary, body),),
+        errors=(NotFound,),
+        **more,
+    )
+
+
+ROUTES = (
+    _read(
+        "",
+        "listArchivedRuns",
+        "Archived runs, newest first",
+        ArchivedRunList,
+        handler=list_runs,
+        query=ArchiveQuery,
+    ),
+    _read("/{run_id}", "getArchivedRun", "An archived run", ArchivedRunView, handler=get_run),
+    _read(
+        "/{run_id}/metrics",
+        "getArchivedMetrics",
+        "Metrics of an archived run",
+        MetricsView,
+        handler=get_metrics,
+        query=MetricsQuery,
+    ),
+    _read(
+        "/{run_id}/incidents",
+        "getArchivedIncidents",
+        "Failures and recoveries of an archived run",
+        IncidentList,
+        handler=get_incidents,
+    ),
+    _read(
+        "/{run_id}/checkpoints",
+        "getArchivedCheckpoints",
+        "The checkpoints that an archived run had last",
+        CheckpointList,
+        handler=get_checkpoints,
+    ),
+    Route(
+        method="DELETE",
+        path="/api/archive/runs/{run_id}",
+        name="eraseArchivedRun",
+        summary="Erase a forgotten run from the database for good",
+        tag="archive",
+        access=Access.ADMIN,
+        handler=erase_run,
+        proposes=True,
+        answers=(Answer(204, "The run is erased"),),
+    ),
+)

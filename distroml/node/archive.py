@@ -1,0 +1,113 @@
+"""The archive on one node: all nodes read it, and voters write it. Imported only where a database is named."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from distroml import levels
+from distroml.commands.cluster import IdentifyCluster
+from distroml.config.checked import NodeConfig
+from distroml.config.database import password_of
+from distroml.consensus.proposer import Proposer
+from distroml.consensus.replica import Replica
+from distroml.errors import DistroMLError
+from distroml.http.services import Counter
+from distroml.runtime.archive.archiver import Archiver
+from distroml.runtime.archive.database import Database
+from distroml.runtime.archive.reading import CONNECTIONS, Reader
+from distroml.runtime.history.store import HistoryStore
+
+POLL_S: Final = 0.25
+PROPOSE_TIMEOUT_S: Final = 5.0
+DRAIN_TIMEOUT_S: Final = 2.0
+"""How long a node that stops goes on writing: its cluster may end with it, as in a Slurm allocation."""
+
+_log = logging.getLogger(__name__)
+
+
+class NodeArchive:
+    """See ``Archiver`` for the arguments."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        replica: Replica,
+        proposer: Proposer,
+        history: HistoryStore,
+        release: Callable[[str], None],
+    ) -> None:
+        settings = config.settings
+        database = partial(
+            Database, settings.database_url, partial(password_of, settings), config.name
+        )
+        self._replica, self._proposer = replica, proposer
+        self._writes = config.name in config.voters
+        self._archiver = Archiver(
+            database(),
+            config.data_dir / "archive",
+            cluster_id=settings.cluster_id,
+            replica=replica,
+            history=history,
+            release=release,
+        )
+        self.reader = Reader(database(CONNECTIONS), lambda: replica.state.uid)
+        self.pending: dict[str, Any] = self._archiver.pending
+        """Jobs whose history has to stay, even if they were removed."""
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Enter it before the log is applied."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self.reader.close)
+            if self._writes:
+                await self._archiver.open()
+                stack.push_async_callback(self._archiver.close)
+                task = asyncio.create_task(self._write(), name="archive")
+                stack.push_async_callback(asyncio.wait, [task])
+                stack.callback(task.cancel)
+            yield
+
+    async def _write(self) -> None:
+        while not self._proposer.registered:  # noqa: ASYNC110 (once, and nothing waits for it)
+            await asyncio.sleep(POLL_S)
+        if not levels.knows(self._replica.state.level, IdentifyCluster):
+            _log.warning("archive: changes wait on this node until 'distroml upgrade finish'")
+        while not self._replica.state.uid:
+            with contextlib.suppress(DistroMLError):
+                command = IdentifyCluster(uid=secrets.token_hex(8))
+                await self._proposer.propose(command, PROPOSE_TIMEOUT_S)
+            await asyncio.sleep(POLL_S)
+        await self._archiver.run()
+
+    async def drain(self) -> None:
+        """Wait a little for what is pending, if the database is there."""
+        for _ in range(round(DRAIN_TIMEOUT_S / POLL_S)):
+            if self._archiver.up and self.pending:
+                await asyncio.sleep(POLL_S)
+
+    def counters(self) -> Iterator[Counter]:
+        """For ``/metrics``."""
+        if not self._writes:
+            return
+        archiver = self._archiver
+        for name, value, meaning in (
+            ("up", int(archiver.up), "1 if this node can use the database."),
+            ("lag_seconds", archiver.lag_s, "Age of the oldest change that is not written."),
+            ("pending_runs", len(self.pending), "Runs with changes that are not written."),
+            ("outbox_bytes", archiver.outbox.size_bytes, "What these changes take on disk."),
+            ("points_total", archiver.points, "Values of metrics that this node wrote."),
+        ):
+            yield Counter(name=f"archive_{name}", value=value, help=meaning)
+        for name, counts, meaning in (
+            ("errors_total", archiver.errors, "Failures of the database, or with one run."),
+            ("dropped_total", archiver.losses.counts, "What this node will never write."),
+        ):
+            for kind, count in counts.items():
+                labels = {"kind": kind}
+                yield Counter(name=f"archive_{name}", value=count, help=meaning, labels=labels)

@@ -1,0 +1,62 @@
+"""The version of the tables: the number of files in ``migrations`` that were applied. Released files never change."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from asyncpg import Connection
+
+MIGRATIONS: Final = tuple(sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql")))
+_LOCK: Final = int.from_bytes(b"distroml")
+"""A migration holds this advisory lock alone, and all other transactions share it."""
+
+
+class WrongSchema(Exception):
+    """This version must not use the database as it is."""
+
+
+async def migrate(connection: Connection, migrations: Sequence[Path] = MIGRATIONS) -> None:
+    """Apply what is missing, within the caller's transaction: a kill leaves all or nothing."""
+    if (encoding := await connection.fetchval("SHOW server_encoding")) != "UTF8":
+        raise WrongSchema(f"its encoding is {encoding}; create it with ENCODING 'UTF8'")
+    await connection.execute("SET LOCAL statement_timeout = 0")
+    await connection.execute(f"SELECT pg_advisory_xact_lock({_LOCK})")
+    # IF NOT EXISTS would need the right to create a schema even where there is one.
+    if not await connection.fetchval("SELECT true FROM pg_namespace WHERE nspname = 'distroml'"):
+        await connection.execute("CREATE SCHEMA distroml")
+    await connection.execute(
+        "CREATE TABLE IF NOT EXISTS distroml.migrations "
+        "(version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL)"
+    )
+    applied = await _version(connection, len(migrations))
+    for version, file in enumerate(migrations[applied:], applied + 1):
+        await connection.execute(file.read_text())
+        await connection.execute(
+            "INSERT INTO migrations VALUES ($1, $2, now())", version, file.stem
+        )
+
+
+async def is_behind(connection: Connection) -> bool:
+    """Whether migrations are missing. Raises WrongSchema if there are unknown ones."""
+    return await _version(connection, len(MIGRATIONS)) < len(MIGRATIONS)
+
+
+async def hold(connection: Connection) -> None:
+    """Check the version, and keep it from changing until the transaction ends."""
+    await connection.execute(f"SELECT pg_advisory_xact_lock_shared({_LOCK})")
+    if await is_behind(connection):
+        raise WrongSchema("no voter has migrated its tables yet")
+
+
+async def _version(connection: Connection, known: int) -> int:
+    if not await connection.fetchval("SELECT to_regclass('distroml.migrations') IS NOT NULL"):
+        return 0
+    version: int = await connection.fetchval("SELECT coalesce(max(version), 0) FROM migrations")
+    if version > known:
+        raise WrongSchema(
+            f"its schema has version {version}, and this node knows {known}; upgrade this node"
+        )
+    return version
