@@ -36,7 +36,7 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 MessageTimeout=60
-MinJobAge=0
+MinJobAge=36000
 ReturnToService=2
 {hosts}
 PartitionName=all Nodes=ALL Default=YES

@@ -203,6 +203,11 @@ def test_a_cluster_serves_its_owner_alone_beside_another_on_the_same_host(site):
     site.until("the end of all its processes", lambda: not site.job_processes())
 
 
+def test_a_job_that_slurm_has_forgotten_holds_no_state_directory(site):
+    look = "from distroml.slurm.allocation import live_state; print(live_state('999'))"
+    assert site.call("python", "-c", look) == "None\n"
+
+
 def test_mistakes_end_the_allocation_with_their_cause(site):
     missing = site.sbatch("--nodes=1", "missing -- python nowhere.py")
     setting = site.sbatch("--nodes=1", "setting", DISTROML_LOG_LEVEL="loud")
