@@ -209,6 +209,8 @@ class Archiver:
         self.points += copied.points
         why = f"history no longer had them, or they are unreadable (job {job_id})"
         self.losses.add("metric_records", copied.dropped_records, why)
+        if job_id in self._touched and job_id not in self._state.jobs:
+            copied.complete = False  # its late metrics need the run, which only the outbox has
         if batch is not None:
             await self.outbox.remove(batch, with_run=copied.complete)
             if copied.complete and await self.outbox.peek(job_id):

@@ -52,9 +52,16 @@ class Copied(Struct):
 
 
 def heads_of(history: HistoryStore, job: Job) -> dict[StreamKey, int]:
-    """How many records each stream of a run's metrics has, with those on their way to the disk."""
-    keys = () if job.imported else sorted(history.spans(job.job_id))
-    return {key: history.next_seq(key) for key in keys if key.kind == "metrics"}
+    """How many records each stream of a run's metrics has.
+
+    Those on their way to the disk count once it has ended. Before that there are always some.
+    """
+    written = {} if job.imported else history.heads(job.job_id)
+    return {
+        key: history.next_seq(key) if job.terminal else head
+        for key, head in sorted(written.items())
+        if key.kind == "metrics"
+    }
 
 
 async def copy_points(

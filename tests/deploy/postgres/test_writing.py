@@ -76,6 +76,19 @@ async def test_voters_that_race_write_each_point_once(server, voter):
     assert await server.ask(POINTS) == [sum(one.archiver.points for one in voters)] == [9000]
 
 
+async def test_records_on_their_way_to_the_disk_hold_up_only_a_job_that_has_ended(server, voter):
+    node = await voter()
+    node.apply(submit())
+    node.report(losses([1]), flush=False)
+    await node.write()
+    assert node.archiver.lag_s == 0
+    node.apply(*life()[-2:])
+    await node.write()
+    node.history.flush()
+    await node.write()
+    assert await server.ask(POINTS) == [1]
+
+
 async def test_a_frozen_writer_loses_its_lock_and_cannot_commit(server, voter, monkeypatch):
     node = await voter()
     await node.write()

@@ -50,11 +50,12 @@ class Voter:
             self.replica.apply(index, c.encode_entry(c.Entry("", 0, 0, 0, float(index), command)))
             assert not self.replica.state.refused, command
 
-    def report(self, values_by_step, generation=1, rank=0):
+    def report(self, values_by_step, generation=1, rank=0, flush=True):
         key = StreamKey(JOB, f"run-{JOB}", generation, rank, "metrics")
         records = [MetricRecord(step, 0, 1.0, values) for step, values in values_by_step.items()]
         self.history.append(key, self.history.next_seq(key), list(map(encode_metric, records)))
-        self.history.flush()
+        if flush:
+            self.history.flush()
 
     async def write(self):
         while await self.archiver.write_round():
