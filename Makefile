@@ -95,6 +95,7 @@ chromium:
 deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
+	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
 	$(call apt-install,prometheus,command -v prometheus && command -v promtool)
 	$(call apt-install,openssh-client openssh-server systemd,test -x /usr/sbin/sshd && command -v systemd-analyze)
 	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
