@@ -95,6 +95,7 @@ def run_metric(
 ) -> RunMetric:
     """How a run did in a metric that it has, given the step and value that history knows as its best."""
     final = run.metrics[name]
+    assert final is not None  # only encoding makes null of NaN
     # The final value is in the run's result, and so outlives its history.
     best_step, best = extreme or ((run.step, final) if math.isfinite(final) else (None, None))
     return RunMetric(

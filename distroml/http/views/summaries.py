@@ -116,7 +116,7 @@ def _steps_per_s(job: Job, view: JobView, now: float) -> float | None:
     return steps / took_s if took_s and steps > 0 else None
 
 
-def _loss(metrics: Mapping[str, float]) -> float | None:
+def _loss(metrics: Mapping[str, float | None]) -> float | None:
     if "loss" in metrics:
         return metrics["loss"]
     names = [name for name in metrics if "loss" in name.lower()]
