@@ -42,7 +42,7 @@ def show_trackers(job: Json) -> None:
     for name, one in job.get("trackers", {}).items():
         facts = (
             one["status"],
-            one["step"] is not None and f"step {one['step']}",
+            "" if one["step"] is None else f"step {one['step']}",
             one["incomplete"] and "without metrics that the cluster no longer had",
             one["link"],
         )

@@ -16,7 +16,7 @@ from distroml.commands.tracking import RecordTracking
 from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, DistroMLError
 from distroml.labels import Labels
-from distroml.model import Job
+from distroml.model import Job, NodeStatus
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.tracking.opening import Sinks
 from distroml.runtime.tracking.rows import RowReader
@@ -25,11 +25,11 @@ from distroml.tracking import Progress, TrackerStatus
 
 INTERVAL_S = 3.0
 SIGN_OF_LIFE_S = 30.0
-MAX_BACKOFF_S = 30.0
+MAX_BACKOFF_S = 10.0
 SETTLE_S = 3.0
 """The last records of a job may arrive after its end."""
 RECORDS_TIMEOUT_S = 60.0
-"""How long a new leader waits for records that the former one had; they may be lost with it."""
+"""How long to wait for records that only an absent node has; they may be lost with it."""
 GIVE_UP_S = 7 * 24 * 3600.0
 """Counted from the end of the job."""
 PROPOSE_TIMEOUT_S = 10.0
@@ -109,11 +109,17 @@ class Follower:
                 await self._record(status=TrackerStatus.FOLLOWING)
 
     def _is_settled(self) -> bool:
+        """Whether the job has ended, and no more of its records are to be expected."""
+        if not self._job.terminal:
+            return False
         now_s = self._sources.monotonic()
-        if self._job.terminal and self._finish_due_s is None:
+        if self._finish_due_s is None:
             self._finish_due_s = now_s + SETTLE_S
             self.due_s = max(self.due_s, self._finish_due_s)
-        return self._finish_due_s is not None and now_s >= self._finish_due_s
+        members = self._job.generation.members if self._job.generation else ()
+        nodes = (self._sources.state().nodes.get(member.node) for member in members)
+        is_any_lost = any(node and node.status is NodeStatus.LOST for node in nodes)
+        return now_s >= self._finish_due_s + (RECORDS_TIMEOUT_S if is_any_lost else 0.0)
 
     async def _has_records(self) -> bool:
         await self._sources.caught_up(self._job.job_id)

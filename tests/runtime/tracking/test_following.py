@@ -6,13 +6,14 @@ import random
 import pytest
 from aiohttp import web
 
-from distroml.commands import CancelJob
+from distroml.commands import CancelJob, SetNodeStatus
+from distroml.model import NodeStatus
 from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.tracking import rows, service
 from distroml.runtime.tracking.follower import GIVE_UP_S, RECORDS_TIMEOUT_S
 from distroml.tracking import TrackerStatus, Tracking, Wandb
-from tests.builders import submit
+from tests.builders import form, members, node, submit
 from tests.runtime.tracking.rig import RUN, Rig, constant
 from tests.runtime.tracking.wandb_server import KEY, WandbServer
 
@@ -88,6 +89,18 @@ async def test_a_new_leader_waits_for_records_but_not_for_ever(rig, tmp_path):
     rig.now += RECORDS_TIMEOUT_S
     await rig.finish()
     assert rig.progress.incomplete
+
+
+async def test_the_end_waits_for_the_last_records_of_a_lost_node(rig, server):
+    rig.log.ok(node("b"))
+    rig.log.ok(form("job-1", 1, members("b", "b")))
+    rig.end()
+    rig.log.ok(SetNodeStatus(name="b", incarnation=1, status=NodeStatus.LOST, reason="silent"))
+    for _ in range(5):
+        await rig.turn()
+    rig.train([1])
+    await rig.finish()
+    assert server.runs[RUN].points("loss") == [(1, 1.0)]
 
 
 async def test_records_that_were_evicted_first_are_reported(tmp_path, server):
