@@ -16,8 +16,14 @@ def resource(old=None, name="digits", **spec):
 def job(state, **fields):
     return {
         **dict.fromkeys(("total_steps", "started_at", "finished_at")),
-        "job_id": "job-1", "project": "vision", "status": state, "reason": "", "step": 5,
-        "checkpoints": {"newest_step": None}, "workers": [{}], "restarts": 0,
+        "job_id": "job-1",
+        "project": "vision",
+        "status": state,
+        "reason": "",
+        "step": 5,
+        "checkpoints": {"newest_step": None},
+        "workers": [{}],
+        "restarts": 0,
         "spec": msgspec.to_builtins(convert_spec(status.submission(resource()))),
         **fields,
     }
