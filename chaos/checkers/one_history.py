@@ -16,8 +16,8 @@ from typing import Any
 from msgspec import Struct
 
 from chaos.checkers.facts import History, Limits, of, violation
-from chaos.records import JobEnded, JobSeen, Operation, Outcome, Violation
-from distroml.model import TERMINAL, TRANSITIONS
+from chaos.records import FaultBegan, JobEnded, JobSeen, Operation, Outcome, Violation
+from distroml.model import TERMINAL, TRANSITIONS, JobStatus
 
 NAME = "one_history"
 
@@ -40,9 +40,10 @@ class Fact(Struct, frozen=True):
 def check(history: History, limits: Limits) -> list[Violation]:
     """All facts that contradict each other."""
     found = []
+    paused = {one.detail["job_id"] for one in of(history, FaultBegan) if one.kind == "job-pause"}
     for job_id, facts in facts_of(history).items():
         found += _contradictions(job_id, facts)
-        found += _ways(job_id, facts)
+        found += _ways(job_id, facts, was_paused=job_id in paused)
     return found + _forgotten(history)
 
 
@@ -118,7 +119,7 @@ _FIELDS = {"state": None, "generation": None, "restarts": None, "checkpoint": UN
 """What the log alone decides, with the value that says nothing."""
 
 
-def _ways(job_id: str, facts: list[Fact]) -> list[Violation]:
+def _ways(job_id: str, facts: list[Fact], *, was_paused: bool) -> list[Violation]:
     found: list[Violation] = []
     newest: dict[str, Fact] = {}
     for fact in facts:
@@ -136,7 +137,7 @@ def _ways(job_id: str, facts: list[Fact]) -> list[Violation]:
         if fact.state is None:
             continue
         last = newest.get("state")
-        if last is not None and not _may_become(str(last.state), fact.state):
+        if last is not None and not _may_become(str(last.state), fact.state, was_paused):
             told = "ended" if last.state in TERMINAL else "was"
             what = f"job {job_id} {told} {last.state} at index {last.index} and is {fact.state} at index {fact.index}"
             found.append(violation(NAME, what, [last.source, fact.source], job_id=job_id))
@@ -156,7 +157,9 @@ def _closure() -> dict[str, frozenset[str]]:
 _FOLLOWING = _closure()
 
 
-def _may_become(before: str, after: str) -> bool:
+def _may_become(before: str, after: str, was_paused: bool) -> bool:
+    if after != before and after in (JobStatus.QUEUED, JobStatus.PAUSED) and not was_paused:
+        return False  # no job of these runs is preempted
     return after in _FOLLOWING.get(before, frozenset())
 
 

@@ -489,7 +489,10 @@ def _walk(draw: st.DrawFn) -> list[JobSeen]:
 
 @given(_walk())
 def test_any_looks_at_one_life_agree(looks: list[JobSeen]) -> None:
-    assert not one_history.check(looks, Limits())
+    pause = FaultBegan(
+        at_s=0.0, fault=0, kind="job-pause", family="process", nodes=(), detail={"job_id": "job-1"}
+    )
+    assert not one_history.check([pause, *looks], Limits())
 
 
 @given(_walk(), st.sampled_from(("state", "generation", "restarts")))
