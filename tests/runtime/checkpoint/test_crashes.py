@@ -82,12 +82,13 @@ def test_wherever_it_dies_what_is_in_a_bucket_is_whole(
     s3_server: str, aws: None, point: str, moment: str
 ) -> None:
     for number in range(1, MOST_OCCURRENCES):
-        where = f"s3://{BUCKET}/{secrets.token_hex(8)}?endpoint={s3_server}"
+        prefix = secrets.token_hex(8)
+        where = f"s3://{BUCKET}/{prefix}?endpoint={s3_server}"
         store = opened(where)
         survived, committed = victim(where, point, moment, number)
         check(store, committed)
         assert isinstance(store, S3Store)
-        uploads = loop_thread().run(store._do("list_multipart_uploads"))
+        uploads = loop_thread().run(store._do("list_multipart_uploads", Prefix=prefix))
         assert uploads.get("Uploads", []) == []
         if survived:
             assert number > 1, f"it never came to '{point}'"
