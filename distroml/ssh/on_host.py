@@ -27,6 +27,8 @@ from typing import Any
 MARK = "distroml-answer:"
 """Login scripts may print things too."""
 POLL_S = 0.2
+READY_POLL_S = 1.0
+"""The node logs each refusal."""
 CONNECT_TIMEOUT_S = 5
 STOP_TIMEOUT_S = 60
 KILL_TIMEOUT_S = 10
@@ -157,12 +159,13 @@ class Node:
         """Return once the node is ready."""
         deadline = time.monotonic() + wait_s
         trust = ssl.create_default_context(cafile=self._directory / "ca.crt")
-        while not _is_ready("::1" if ":" in listen else "127.0.0.1", port, trust):
+        while why := _why_not_ready("::1" if ":" in listen else "127.0.0.1", port, trust):
             if not self._pid():
-                raise HostError(f"its node has ended. {self._end_of_log()}")
+                said = _run("tail", "-n5", str(self._log))
+                raise HostError(f"its node has ended. {self._log} ends with:\n{said}")
             if time.monotonic() > deadline:
-                raise HostError(f"its node is not ready. {_unreached(voters)}{self._end_of_log()}")
-            time.sleep(POLL_S)
+                raise HostError(f"{why}\n{_unreached(voters)}Its log is {self._log}.")
+            time.sleep(READY_POLL_S)
 
     def stop(self, authority: str, delete: bool) -> bool:
         """Returns whether the node was running."""
@@ -207,9 +210,6 @@ class Node:
                 f"{self._directory} belongs to a cluster with other keys. Use the machine that "
                 "started it, or another --cluster."
             )
-
-    def _end_of_log(self) -> str:
-        return f"{self._log} ends with:\n{_run('tail', str(self._log))}"
 
 
 def last_lines(output: bytes, count: int = 10) -> str:
@@ -281,13 +281,14 @@ def _check_known(address: str) -> None:
         ) from None
 
 
-def _is_ready(host: str, port: int, trust: ssl.SSLContext) -> bool:
+def _why_not_ready(host: str, port: int, trust: ssl.SSLContext) -> str:
     api = http.client.HTTPSConnection(host, port, timeout=CONNECT_TIMEOUT_S, context=trust)
     try:
         api.request("GET", "/ready")
-        return api.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
-        return False
+        answer = api.getresponse()
+        return "" if answer.status == 200 else str(json.load(answer)["detail"])
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        return f"its API does not answer: {error}."
     finally:
         api.close()
 
@@ -297,7 +298,7 @@ def _unreached(voters: list[tuple[str, int]]) -> str:
         try:
             socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
         except OSError as error:
-            return f"It does not reach port {port} of {host} ({error.strerror or error}): check firewalls and address=. "
+            return f"It does not reach port {port} of {host} ({error.strerror or error}): check firewalls and address=.\n"
     return ""
 
 

@@ -106,9 +106,10 @@ def _survey(cluster: Cluster, host: Host, hosts: Sequence[Host], authority: str)
 
 
 def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any]) -> dict[str, str]:
-    """Two nodes on one machine, or one node on two."""
+    """Two nodes on one machine, one node on two, or a voter where the others do not look for it."""
     failures = {}
     machines: dict[str, str] = {}
+    running = any(one["running"] for one in facts.values())
     for host in hosts:
         name, was = host.name, before.hosts.get(host.name, host)
         if (first := machines.setdefault(facts[name]["machine"], name)) != name:
@@ -117,6 +118,11 @@ def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any])
             failures[name] = (
                 f"this node may still run at {was.address}. First run '{down_command(before.name)} {name} "
                 "--delete', with --force if that host is lost."
+            )
+        elif running and before.voters.get(name, host.address) != host.address:
+            failures[name] = (
+                f"running nodes know this voter as {before.voters[name]}. To change that, first "
+                f"stop them with '{down_command(before.name)}'."
             )
     return failures
 

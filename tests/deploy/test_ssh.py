@@ -116,6 +116,8 @@ def test_a_cluster_is_installed_trains_grows_and_is_deleted(lab):
     )
 
     lab.run(f"kill -9 $(head -1 {NODES}/alias/node.pid)")
+    moved = THREE.replace("alias", "alias address=gpu-3")
+    assert "running nodes know this voter as 192.0.2.3" in up(lab, moved, code=2)
     lab.write("wrong.toml", "log_levl = 'debug'")
     assert "'log_levl' is not a setting" in up(lab, THREE, "--config wrong.toml", code=2)
     grown = up(lab, f"gpu-4 slots=0\n{THREE}")
