@@ -1,0 +1,50 @@
+# A node of DistroML (docs/deploy/image.md). From the root of the repository:
+#   docker build -f deploy/image/Dockerfile -t distroml .
+#   docker build -f deploy/image/Dockerfile -t distroml:cuda --build-arg TORCH_BUILD=cu130 .
+ARG BASE_IMAGE=python:3.11-slim
+
+FROM ${BASE_IMAGE} AS base
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends tini \
+    && rm -rf /var/lib/apt/lists/* \
+    && groupadd --gid 10001 distroml \
+    && useradd --uid 10001 --gid 10001 --home-dir /var/lib/distroml distroml \
+    && install -d -o distroml -g distroml /var/lib/distroml \
+    && python -m venv /opt/distroml
+ENV PATH=/opt/distroml/bin:$PATH
+
+# What the layers below are made from. Each is built again only if the file that it copies from here has changed.
+FROM base AS inputs
+ARG EXTRAS=digits,kubernetes,oidc,postgres,s3,tls,tracing
+COPY . /src
+# pip before 23.1 would install PySyncObj without its licence, which goes into the wheel.
+RUN cd /src \
+    && PIP_USE_PEP517=1 pip wheel --no-cache-dir --no-deps --wheel-dir /out . \
+    && grep '^torch==' constraints.txt | tr -d '\r' > /out/torch.txt \
+    && python deploy/image/requirements.py "$EXTRAS" > /out/requirements.txt
+
+FROM base
+ARG TORCH_BUILD=cpu
+ARG TORCH_INDEX=https://download.pytorch.org/whl/${TORCH_BUILD}
+# The build is part of the version, so no index can answer with another. What torch needs comes with the next layer,
+# because PyTorch's index does not have the pinned versions of it.
+COPY --from=inputs /out/torch.txt /opt/inputs/
+RUN pip install --no-cache-dir --no-deps ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} \
+    "$(cat /opt/inputs/torch.txt)+${TORCH_BUILD}"
+COPY --from=inputs /src/constraints.txt /out/requirements.txt /opt/inputs/
+RUN pip install --no-cache-dir -c /opt/inputs/constraints.txt -r /opt/inputs/requirements.txt
+COPY --from=inputs /out/*.whl /src/deploy/image/healthcheck.py /opt/inputs/
+RUN pip install --no-cache-dir --no-index /opt/inputs/*.whl \
+    && install /opt/inputs/healthcheck.py /opt/distroml/bin/distroml-healthcheck
+
+ENV HOME=/var/lib/distroml DISTROML_DATA_DIR=/var/lib/distroml/node
+# By number, so that Kubernetes can tell that it is not root.
+USER 10001:10001
+WORKDIR /var/lib/distroml
+VOLUME /var/lib/distroml
+EXPOSE 7101 8101
+HEALTHCHECK --interval=30s --timeout=20s --start-period=60s CMD ["python", "/opt/distroml/bin/distroml-healthcheck"]
+# tini hands SIGTERM to the node alone, which moves or saves its ranks before it ends them. That may take 42 s, and an image
+# cannot ask for them: run it with --stop-timeout 60.
+STOPSIGNAL SIGTERM
+ENTRYPOINT ["tini", "--", "distroml-node"]
