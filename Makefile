@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium kubernetes-tools
+.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium kubernetes-tools container-tools
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -14,6 +14,7 @@ MINUTES ?= 5
 SCHEDULES ?= 20
 # Where systemd runs, installing nginx would start it as a service: that is left to whoever owns the machine.
 NETWORK_TOOLS := iproute2 nftables $(if $(wildcard /run/systemd/system),,nginx-light)
+CONTAINER_TOOLS := aardvark-dns buildah catatonit curl iptables mmdebstrap netavark podman runc
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
@@ -92,7 +93,7 @@ chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools
+deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools container-tools
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
@@ -108,6 +109,15 @@ kubernetes-tools: | $(STAMP)
 	  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/kubernetes" --override-channels --channel conda-forge \
 	    kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4 \
 	  || echo "They could not be installed: some tests cannot run." >&2; \
+	fi
+
+# Debian has no SeaweedFS, the S3 server of the compose file. Without it only the image is tested.
+container-tools: | $(STAMP)
+	$(call apt-install,$(CONTAINER_TOOLS),dpkg -s $(CONTAINER_TOOLS) 2>&1 || [ -d /run/systemd/system ])
+	@if [ ! -x "$(VENV)/seaweedfs/bin/weed" ] && command -v micromamba >/dev/null; then \
+	  echo "Installing SeaweedFS for tests ..."; \
+	  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/seaweedfs" --override-channels --channel conda-forge seaweedfs=4.18 \
+	  || echo "It could not be installed: some tests cannot run." >&2; \
 	fi
 
 $(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)

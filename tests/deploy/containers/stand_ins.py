@@ -1,6 +1,5 @@
 """Images in place of those that the compose file pulls: this machine's programs, with the users and variables of the real ones."""
 
-import os
 import re
 import shutil
 import sys
@@ -72,5 +71,5 @@ def _copy_libraries(root, executable):
 
 
 def _copy(file, folder):
-    os.makedirs(folder, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     shutil.copy(file, folder)
