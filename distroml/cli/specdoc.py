@@ -97,4 +97,4 @@ def _options() -> Iterator[tuple[str, ...]]:
 
 
 def _shown(default: Any) -> str:
-    return msgspec.json.encode(default).decode()
+    return "required" if default is msgspec.NODEFAULT else msgspec.json.encode(default).decode()

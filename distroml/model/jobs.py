@@ -127,15 +127,14 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """Where its time went; None until it first changes."""
     traceparent: str = ""
     """The span of the request that submitted it; empty if that was not traced."""
+    trackers: dict[str, Progress] = {}
+    """How far each tracker of its specification has come."""
 
     @property
     def span_context(self) -> SpanContext | None:
         """The span that covers the whole job, if it has a trace."""
         request = parse_traceparent(self.traceparent) if self.traceparent else None
         return request.derived(self.run_id, "job") if request else None
-
-    trackers: dict[str, Progress] = {}
-    """How far each tracker of its specification has come."""
 
     @property
     def project(self) -> str:
