@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from distroml.accounts import ALL_PROJECTS, Role
 from distroml.commands.cluster import EraseRun
-from distroml.errors import Conflict, NotFound, PermissionDenied
+from distroml.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from distroml.http import limits
 from distroml.http.job_pages import NamePattern, ProjectName
 from distroml.http.limits import Query
@@ -78,6 +78,10 @@ async def get_run(call: Call, query: Query) -> web.StreamResponse:
 
 async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
     """Metrics over steps."""
+    if query.consistency != "local":
+        raise InvalidRequest(
+            "The archive lags behind the log; leave consistency out.", field="consistency"
+        )
     archive, run = _archive(call), await _run_of(call)
     latest = list((await archive.latest_metrics(run, MAX_NAMES + 1)).items())
     known = LatestMetrics(values=dict(latest[:MAX_NAMES]), complete=len(latest) <= MAX_NAMES)

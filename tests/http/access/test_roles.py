@@ -73,7 +73,9 @@ async def test_every_read_of_the_state_can_be_linearizable(tenants: Tenants) -> 
     without = replace(node.state().accounts, required=False)  # tokens need a leader themselves
     node.replica.state = replace(node.state(), accounts=without)
     for route in ROUTES:
-        if route.method == "GET" and route.access is not Access.PUBLIC and not route.probe:
+        if route.tag == "archive":  # a copy that lags
+            assert (await tenants.ask(route, "nobody", consistency="linearizable")).status == 400
+        elif route.method == "GET" and route.access is not Access.PUBLIC and not route.probe:
             for consistency, barriers in (("local", 0), ("linearizable", 1)):
                 node.barriers = 0
                 reply = await tenants.ask(route, "nobody", consistency=consistency)
