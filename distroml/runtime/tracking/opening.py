@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from distroml.consensus.state import ClusterState
 from distroml.errors import PermissionDenied
 from distroml.model import Job
@@ -40,7 +42,9 @@ class Sinks:
     @asynccontextmanager
     async def open(self, state: ClusterState, job: Job, tracker: str) -> AsyncIterator[Sink]:
         """Raises TrackerError where a permission or the secret is missing."""
-        target, params = targets_of(job.spec.tracking)[tracker], self._params_of(job.spec)
+        target = targets_of(job.spec.tracking)[tracker]
+        # People put tokens into variables, and a tracker has other readers than the project.
+        params = self._params_of(replace(job.spec, env={}))
         try:
             check_target(state, job.project, tracker, target)
         except PermissionDenied as error:

@@ -123,13 +123,13 @@ class RowReader:
         return sorted(rows.values())
 
     async def rows_from(self, step: int, progress: Progress, limit: int) -> list[Row] | None:
-        """All rows from ``step`` on, sent or in the batch; None if there are more than ``limit``."""
+        """All rows from ``step`` on, sent or in the batch; None if that takes more than ``limit`` values."""
         rows: dict[int, Row] = {}
-        nothing = Points()
+        nothing, count = Points(), 0
         async for record in self._records(joined(progress.sent, progress.batch)):
             if record.step >= step:
-                _merge(rows, record, nothing)
-            if len(rows) > limit:
+                count += _merge(rows, record, nothing)
+            if count > limit:
                 return None
         return sorted(rows.values())
 
@@ -175,9 +175,12 @@ def _ends(ranges: Iterable[RecordRange]) -> dict[Stream, int]:
     return {(one.generation, one.rank): one.end for one in ranges}
 
 
-def _merge(rows: dict[int, Row], record: MetricRecord, known: Points) -> None:
-    """The first value of a step stays, since trackers cannot take one back."""
+def _merge(rows: dict[int, Row], record: MetricRecord, known: Points) -> int:
+    """The first value of a step stays, since trackers cannot take one back. Returns how many were added."""
     new = {name: one for name, one in record.values.items() if not known.has(name, record.step)}
-    if new:
-        row = rows.get(record.step) or Row(record.step, record.at, {})
-        rows[record.step] = row._replace(values=new | row.values)
+    if not new:
+        return 0
+    row = rows.get(record.step) or Row(record.step, record.at, {})
+    values = new | row.values
+    rows[record.step] = row._replace(values=values)
+    return len(values) - len(row.values)

@@ -21,9 +21,10 @@ from distroml.runtime.tracking.sink import Params, Run, TrackerError
 from distroml.tracking import Progress, Tensorboard
 
 WRITE_TIMEOUT_S = 30.0
-ROWS_PER_TURN = 32
-MAX_REWRITTEN_ROWS = 50_000
-"""Rows that come later than this many others are left out."""
+VALUES_PER_TURN = 128
+"""Encoded before the event loop gets its turn again."""
+MAX_REWRITTEN_VALUES = 250_000
+"""Rows that come later than this many values are left out."""
 
 
 class TensorboardSink:
@@ -58,14 +59,12 @@ class TensorboardSink:
             data += events.file_version(at) + events.restart(at, 0) + self._description()
         if late := next(filter(reader.is_late, rows), None):
             # An earlier step makes TensorBoard drop all later ones, so they have to follow again.
-            if again := await reader.rows_from(late.step, progress, MAX_REWRITTEN_ROWS):
+            if again := await reader.rows_from(late.step, progress, MAX_REWRITTEN_VALUES):
                 data += events.restart(late.at, late.step) + self._description() * (late.step == 0)
                 rows = [row for row in rows if row.step < late.step] + again
             else:
                 rows = [row for row in rows if not reader.is_late(row)]
-        for start in range(0, len(rows), ROWS_PER_TURN):
-            data += b"".join(map(events.scalars, rows[start : start + ROWS_PER_TURN]))
-            await asyncio.sleep(0)
+        data += await _encoded(rows)
         await self._put(progress.offset, bytes(data))
         return progress.offset + len(data)
 
@@ -92,6 +91,17 @@ class TensorboardSink:
         except OSError as error:
             hint = " (symbolic links are not followed)" if self._confined else ""
             raise TrackerError(f"cannot write {self._file}: {error.strerror}{hint}") from None
+
+
+async def _encoded(rows: Sequence[Row]) -> bytearray:
+    data, values = bytearray(), 0
+    for row in rows:
+        data += events.scalars(row)
+        values += len(row.values)
+        if values >= VALUES_PER_TURN:
+            values = 0
+            await asyncio.sleep(0)
+    return data
 
 
 def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:

@@ -154,6 +154,14 @@ async def test_only_the_secret_of_the_project_is_used(rig, server, tmp_path, mon
     await rig.finish()
 
 
+async def test_the_variables_of_a_job_stay_in_the_cluster(tmp_path, server):
+    target = Wandb(project="p", url=server.address)
+    await Rig(tmp_path, target, env={"HF_TOKEN": "a-token"}, params={"env.id": "Pong"}).turn()
+    config = server.runs[RUN].fields["config"]
+    assert "Pong" in config
+    assert "a-token" not in config
+
+
 async def test_with_accounts_both_the_name_and_its_address_must_be_allowed(tmp_path, server):
     rig = Rig(tmp_path, Wandb(project="p", url=f"http://localhost:{server.port}"))
     for allowed, said in (((), "is not allowed"), (("localhost",), "not a public address")):

@@ -1,9 +1,11 @@
 """Event files as TensorBoard's own library reads them, and where they may be written."""
 
+import asyncio
 import math
 
 import pytest
 
+from distroml.runtime.tracking import events, tensorboard
 from distroml.tracking import Tensorboard, TrackerStatus
 from tests.runtime.tracking.rig import Rig, constant
 
@@ -47,6 +49,27 @@ async def test_late_steps_take_their_place(rig, points):
     await rig.turn_unconfirmed()
     await rig.finish()
     assert points() == constant(range(1, 6))
+
+
+async def test_a_step_that_is_late_by_too_many_values_is_left_out(rig, points, monkeypatch):
+    monkeypatch.setattr(tensorboard, "MAX_REWRITTEN_VALUES", 4)
+    rig.train([2, 3], generation=2, loss=1.0, accuracy=0.5)
+    await rig.turn()
+    rig.train([1])
+    await rig.finish()
+    assert points() == constant([2, 3])
+
+
+async def test_wide_rows_leave_the_event_loop_its_turns(rig, monkeypatch):
+    encoded = []
+    monkeypatch.setattr(events, "scalars", lambda row: encoded.extend(row.values) or b"")
+    rig.train(range(40), **{f"layer{number}": 1.0 for number in range(64)})
+    turn, most = asyncio.create_task(rig.turn()), 0
+    while not turn.done():
+        encoded.clear()
+        await asyncio.sleep(0)
+        most = max(most, len(encoded))
+    assert 0 < most <= 256
 
 
 async def test_a_directory_that_the_next_leader_does_not_share_is_reported(rig, file):
