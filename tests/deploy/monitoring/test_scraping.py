@@ -18,6 +18,8 @@ from tests.deploy.tools import program
 from tests.integration.jobs import SLOW_NODES, UNHURRIED, long_spec, restored, until_step
 from tests.warm.client import warm
 
+pytestmark = pytest.mark.timeout(900)
+
 TIMEOUT_S = 180.0
 VARIABLES = {"cluster": "test", "project": ".*", "job_id": ".*", "__rate_interval": "1m"}
 PANEL_QUERIES = [

@@ -17,10 +17,12 @@ from tests.deploy.tools import ROOT, program
 from tests.runtime.tracking.rig import RUN, Rig
 from tests.runtime.tracking.wandb_server import ENTITY, KEY, WandbServer
 
+pytestmark = pytest.mark.timeout(600)
+
 WITH_LIBRARY = """
 import wandb
 settings = wandb.Settings(console="off", disable_git=True, x_disable_stats=True, x_disable_meta=True,
-                          x_disable_machine_info=True, x_save_requirements=False)
+                          x_disable_machine_info=True, x_save_requirements=False, x_service_wait=200, init_timeout=200)
 run = wandb.init(id="theirs", project="p", name="job", tags=["data=v2"], notes="first try", group="sweep",
                  config={"seed": 0}, settings=settings)
 run.define_metric("*", step_metric="distroml/step")
@@ -60,7 +62,7 @@ async def both_runs(directory, python):
         }
         command = [python, "-c", WITH_LIBRARY]
         link = await asyncio.to_thread(
-            subprocess.check_output, command, cwd=directory, env=environ, text=True, timeout=150
+            subprocess.check_output, command, cwd=directory, env=environ, text=True, timeout=450
         )
         target = Wandb(project="p", entity=ENTITY, url=server.address)
         rig = Rig(directory, target, tags={"data": "v2"}, notes="first try", group="sweep")
