@@ -49,6 +49,11 @@ def password_of(settings: NodeSettings) -> str:
     return password
 
 
+def key_file_of(settings: NodeSettings) -> str:
+    """The file of the private key with which the node signs in; empty without one."""
+    return dict(parse_qsl(urlsplit(settings.database_url).query)).get("sslkey", "")
+
+
 def _problem_with(url: str) -> str:
     if not url:
         return f"is missing beside database_password_file; {_FORM}"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from distroml.config.checked import NodeConfig
+from distroml.config.database import key_file_of
 from distroml.errors import ConfigError
 from distroml.host.sandbox import PRIVATE_UMASK
 from distroml.runtime.blobs.directory import BlobDirectory
@@ -66,7 +67,7 @@ def _settings(config: NodeConfig) -> IsolationSettings:
         variables=tuple(given.worker_variables.replace(",", " ").split()),
         hidden=tuple(
             os.path.abspath(os.path.expanduser(path))
-            for path in (*private, config.secrets_dir)
+            for path in (*private, key_file_of(given), config.secrets_dir)
             if path
         ),
     )

@@ -41,7 +41,7 @@ class NodeServices:
         self._digest = (-1, "")
         self.events = JobEvents(parts.replica.recent_events)
         self.tally = Tally(self.state, self.caught_up)
-        self.history = HistoryView(parts.history, parts.replicator.caught_up)
+        self.history = HistoryView(parts.history, parts.replicator.caught_up, self._is_imported)
         self.files = parts.files
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
@@ -87,6 +87,10 @@ class NodeServices:
 
     def raft(self) -> RaftStatus:
         return self._parts.raft.status()
+
+    def _is_imported(self, job_id: str) -> bool:
+        job = self.state().jobs.get(job_id)
+        return job is not None and job.imported
 
     def observed(self) -> Mapping[str, ObservedNode]:
         return self._parts.observations.view()

@@ -3,7 +3,7 @@
 import pytest
 
 from distroml.config.checked import load
-from distroml.config.database import password_of
+from distroml.config.database import key_file_of, password_of
 from distroml.errors import ConfigError
 
 URL = "postgresql://distroml@db.example:5432/runs"
@@ -53,3 +53,8 @@ def test_the_file_of_the_password(tmp_path):
     file.chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         settings(tmp_path, URL, flag)
+
+
+@pytest.mark.parametrize(("query", "file"), [("", ""), ("?sslkey=/etc/my%20key", "/etc/my key")])
+def test_the_file_of_the_client_key(tmp_path, query, file):
+    assert key_file_of(settings(tmp_path, URL + query)) == file

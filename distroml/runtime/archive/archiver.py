@@ -243,7 +243,8 @@ class Archiver:
         del self.pending[job_id]
         self._reported.discard(job_id)
         self._differing.discard(job_id)
-        if job_id not in self._state.jobs:
+        job = self._state.jobs.get(job_id)
+        if job is None or job.imported:
             self._release(job_id)
 
 

@@ -127,9 +127,9 @@ class Outbox:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             return self._open()
+        except sqlite3.OperationalError:  # no room or no access: the file itself may be sound
+            raise
         except sqlite3.DatabaseError as error:
-            if error.sqlite_errorcode not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                raise
             self._file.close()
             aside = self._path.replace(self._path.with_suffix(".damaged"))
             self._losses.add("outboxes", 1, f"{error}; it is kept as {aside}")
@@ -138,6 +138,8 @@ class Outbox:
     def _open(self) -> dict[str, float]:
         self._file = sqlite3.connect(self._path)
         self._file.executescript(_TABLES)
+        if self._file.execute("PRAGMA quick_check(1)").fetchall() != [("ok",)]:
+            raise sqlite3.DatabaseError("the file is damaged")
         self._measure()
         return dict(self._file.execute("SELECT job_id, min(since) FROM runs GROUP BY 1 ORDER BY 2"))
 

@@ -7,12 +7,14 @@ import random
 
 import pytest
 
+from distroml.commands import ImportCheckpoints
 from distroml.commands.housekeeping import LabelJob
 from distroml.errors import Unavailable
 from distroml.labels import LabelChange
 from distroml.runtime.archive import archiver, database, outbox, writing
 from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.queries import HistoryQueries
+from distroml.spec import JobSpec
 from tests.deploy.postgres.voter import JOB, database_at, life, losses, submit
 
 STATES = "SELECT status FROM states ORDER BY log_index"
@@ -177,6 +179,16 @@ async def test_an_erased_run_does_not_come_back(server, voter):
     assert (await late.runs(), await server.ask(POINTS), late.archiver.pending) == ([], [0], {})
 
 
+async def test_the_history_of_a_removed_job_goes_even_if_its_id_was_imported(server, voter):
+    node = await voter()
+    node.report(losses([1]))
+    again = ImportCheckpoints(job_id=JOB, run_id=f"run-{JOB}", spec=JobSpec(), checkpoints=())
+    node.apply(*life(), again)
+    await node.write()
+    assert await server.ask("SELECT imported FROM runs JOIN metrics USING (run_key)") == [False]
+    assert node.history.jobs() == []
+
+
 async def test_runs_from_before_the_setting_are_copied_as_far_as_they_are_known(server, voter):
     earlier = await voter("without")
     earlier.apply(*life()[:-1])
@@ -214,9 +226,13 @@ async def test_what_is_dropped_at_the_limits_is_counted_and_said(
     assert await node.runs(forgotten=True)
 
 
-async def test_a_damaged_outbox_is_put_aside(voter, tmp_path):
-    (tmp_path / "a").mkdir()
-    (tmp_path / "a" / "outbox.sqlite").write_bytes(b"damaged" * 1000)
+@pytest.mark.parametrize("intact", [0, -4096], ids=["all", "last page"])
+async def test_a_damaged_outbox_is_put_aside(voter, tmp_path, intact):
+    file = tmp_path / "a" / "outbox.sqlite"
+    empty = outbox.Outbox(file, outbox.Losses())
+    await empty.open()
+    await empty.close()
+    file.write_bytes(file.read_bytes()[:intact] + b"x" * 4096)
     node = await voter()
     node.apply(*life())
     await node.write()

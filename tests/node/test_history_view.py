@@ -1,0 +1,33 @@
+"""What the API may read of the history that a node holds."""
+
+import pytest
+
+from distroml.node.history_view import HistoryView
+from distroml.runtime.control.messages import MetricRecord
+from distroml.runtime.history.records import StreamKey, encode_log, encode_metric
+from distroml.runtime.history.store import HistoryStore
+
+
+async def at_once(job_id):
+    pass
+
+
+@pytest.mark.parametrize("imported", [False, True])
+async def test_an_import_does_not_inherit_the_history_of_a_removed_job(tmp_path, imported):
+    store = HistoryStore(tmp_path)
+    view = HistoryView(store, at_once, is_imported=lambda job_id: imported)
+    metric = encode_metric(MetricRecord(1, 0, 1.0, {"loss": 0.5}))
+    for kind, record in (("metrics", metric), ("logs", encode_log(1.0, "a line"))):
+        store.append(StreamKey("job-1", "run-1", 1, 0, kind), 0, [record])
+    store.flush()
+    found = (
+        view.newest_known("job-1").values,
+        (await view.newest("job-1")).values,
+        (await view.latest_metrics("job-1")).values,
+        (await view.metric_series("job-1", "loss", 0, None, 10)).values,
+        await view.metric_extreme("job-1", "loss", highest=True),
+        await view.log_lines("job-1", None, 10),
+        (await view.read_after("job-1", None, 10)).records,
+    )
+    assert [bool(one) for one in found] == [not imported] * len(found)
+    assert not (await view.read_after("job-1", view.end_position("job-1"), 10)).records
