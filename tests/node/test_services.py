@@ -21,6 +21,7 @@ def services(proposer: Any, state: ClusterState) -> NodeServices:
         history=SimpleNamespace(jobs=list, listen=lambda listener: None),
         replicator=SimpleNamespace(caught_up=None),
         files=None,
+        archive=None,
         blobs=SimpleNamespace(disk=None),
         config=SimpleNamespace(
             name="a", allowed_hosts=(), settings=NodeSettings(), certificate=None, oidc=None
