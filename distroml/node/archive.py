@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +17,6 @@ from distroml.config.database import password_of
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.replica import Replica
 from distroml.errors import DistroMLError
-from distroml.http.services import Counter
 from distroml.runtime.archive.archiver import Archiver
 from distroml.runtime.archive.database import Database
 from distroml.runtime.archive.reading import CONNECTIONS, Reader
@@ -47,8 +46,8 @@ class NodeArchive:
             Database, settings.database_url, partial(password_of, settings), config.name
         )
         self._replica, self._proposer = replica, proposer
-        self._writes = config.name in config.voters
-        self._archiver = Archiver(
+        self.writes = config.name in config.voters
+        self.archiver = Archiver(
             database(),
             config.data_dir / "archive",
             cluster_id=settings.cluster_id,
@@ -57,7 +56,7 @@ class NodeArchive:
             release=release,
         )
         self.reader = Reader(database(CONNECTIONS), lambda: replica.state.uid)
-        self.pending: dict[str, Any] = self._archiver.pending
+        self.pending: dict[str, Any] = self.archiver.pending
         """Jobs whose history has to stay, even if they were removed."""
 
     @contextlib.asynccontextmanager
@@ -65,9 +64,9 @@ class NodeArchive:
         """Enter it before the log is applied."""
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self.reader.close)
-            if self._writes:
-                await self._archiver.open()
-                stack.push_async_callback(self._archiver.close)
+            if self.writes:
+                await self.archiver.open()
+                stack.push_async_callback(self.archiver.close)
                 task = asyncio.create_task(self._write(), name="archive")
                 stack.push_async_callback(asyncio.wait, [task])
                 stack.callback(task.cancel)
@@ -83,31 +82,10 @@ class NodeArchive:
                 command = IdentifyCluster(uid=secrets.token_hex(8))
                 await self._proposer.propose(command, PROPOSE_TIMEOUT_S)
             await asyncio.sleep(POLL_S)
-        await self._archiver.run()
+        await self.archiver.run()
 
     async def drain(self) -> None:
         """Wait a little for what is pending, if the database is there."""
         for _ in range(round(DRAIN_TIMEOUT_S / POLL_S)):
-            if self._archiver.up and self.pending:
+            if self.archiver.up and self.pending:
                 await asyncio.sleep(POLL_S)
-
-    def counters(self) -> Iterator[Counter]:
-        """For ``/metrics``."""
-        if not self._writes:
-            return
-        archiver = self._archiver
-        for name, value, meaning in (
-            ("up", int(archiver.up), "1 if this node can use the database."),
-            ("lag_seconds", archiver.lag_s, "Age of the oldest change that is not written."),
-            ("pending_runs", len(self.pending), "Runs with changes that are not written."),
-            ("outbox_bytes", archiver.outbox.size_bytes, "What these changes take on disk."),
-            ("points_total", archiver.points, "Values of metrics that this node wrote."),
-        ):
-            yield Counter(name=f"archive_{name}", value=value, help=meaning)
-        for name, counts, meaning in (
-            ("errors_total", archiver.errors, "Failures of the database, or with one run."),
-            ("dropped_total", archiver.losses.counts, "What this node will never write."),
-        ):
-            for kind, count in counts.items():
-                labels = {"kind": kind}
-                yield Counter(name=f"archive_{name}", value=count, help=meaning, labels=labels)

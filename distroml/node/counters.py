@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
 
 from distroml.http.services import Counter
 from distroml.node.parts import Parts
 from distroml.runtime.blobs.cluster import Blobs
+
+if TYPE_CHECKING:
+    from distroml.runtime.archive.archiver import Archiver
 
 
 def counters_of(parts: Parts) -> Iterable[Counter]:
@@ -15,8 +19,8 @@ def counters_of(parts: Parts) -> Iterable[Counter]:
     yield from _labelled(parts)
     yield from _plain(parts)
     yield from _blob_counters(parts.blobs)
-    if parts.archive is not None:
-        yield from parts.archive.counters()
+    if parts.archive is not None and parts.archive.writes:
+        yield from _archive_counters(parts.archive.archiver)
 
 
 def _labelled(parts: Parts) -> Iterable[Counter]:
@@ -169,3 +173,21 @@ def _blob_counters(blobs: Blobs) -> Iterable[Counter]:
 
 def _counter(name: str, value: float, about: str, labels: dict[str, str] | None = None) -> Counter:
     return Counter(name=f"distroml_{name}", value=float(value), help=about, labels=labels or {})
+
+
+def _archive_counters(archiver: Archiver) -> Iterable[Counter]:
+    for name, value, meaning in (
+        ("up", archiver.up, "1 if this node can use the database."),
+        ("lag_seconds", archiver.lag_s, "Age of the oldest change that is not written."),
+        ("pending_runs", len(archiver.pending), "Runs with changes that are not written."),
+        ("outbox_bytes", archiver.outbox.size_bytes, "What these changes take on disk."),
+        ("points_total", archiver.points, "Values of metrics that this node wrote."),
+    ):
+        yield Counter(name=f"archive_{name}", value=float(value), help=meaning)
+    for name, counts, meaning in (
+        ("errors_total", archiver.errors, "Failures of the database, or with one run."),
+        ("dropped_total", archiver.losses.counts, "What this node will never write."),
+    ):
+        for kind, count in dict(counts).items():
+            labels = {"kind": kind}
+            yield Counter(name=f"archive_{name}", value=count, help=meaning, labels=labels)
