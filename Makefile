@@ -84,6 +84,15 @@ define apt-install
 fi
 endef
 
+# $(call conda-install,FOLDER,PACKAGES,TEST): the same with micromamba, from conda-forge into a folder of the environment.
+define conda-install
+@if command -v micromamba >/dev/null && ! { $(3); }; then \
+  echo "Installing $(2) for tests ..."; \
+  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/$(1)" --override-channels --channel conda-forge $(2) \
+  || echo "$(2) could not be installed: some tests cannot run." >&2; \
+fi
+endef
+
 # Faults of the network and the tests with a proxy need these, and root; without them they are skipped, and chaos leaves them out.
 network-tools:
 	$(call apt-install,$(NETWORK_TOOLS),command -v ip && command -v tc && command -v nft && { command -v nginx || [ -d /run/systemd/system ]; })
@@ -93,32 +102,24 @@ chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools container-tools
+deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools container-tools ## install the programs that test-deploy runs
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
 	$(call apt-install,prometheus,command -v prometheus && command -v promtool)
-	$(call apt-install,openssh-client openssh-server systemd,test -x /usr/sbin/sshd && command -v systemd-analyze)
+	$(call apt-install,openssh-server,test -x /usr/sbin/sshd)
+	$(call apt-install,systemd,command -v systemd-analyze)
 	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
 endif
 
 # Debian has no API server of Kubernetes. Without one, the operator is tested against a small stand-in.
 kubernetes-tools: | $(STAMP)
-	@if [ -z "$$KUBE_APISERVER" ] && [ ! -x "$(OWN_APISERVER)" ] && command -v micromamba >/dev/null; then \
-	  echo "Installing Kubernetes' servers for tests ..."; \
-	  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/kubernetes" --override-channels --channel conda-forge \
-	    kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4 \
-	  || echo "They could not be installed: some tests cannot run." >&2; \
-	fi
+	$(call conda-install,kubernetes,kubernetes-server=1.34 kubernetes-client=1.34 etcd=3.4,[ -n "$$KUBE_APISERVER" ] || [ -x "$(OWN_APISERVER)" ])
 
 # Debian has no SeaweedFS, the S3 server of the compose file. Without it only the image is tested.
 container-tools: | $(STAMP)
 	$(call apt-install,$(CONTAINER_TOOLS),dpkg -s $(CONTAINER_TOOLS) 2>&1 || [ -d /run/systemd/system ])
-	@if [ ! -x "$(VENV)/seaweedfs/bin/weed" ] && command -v micromamba >/dev/null; then \
-	  echo "Installing SeaweedFS for tests ..."; \
-	  micromamba create --quiet --yes --prefix "$(abspath $(VENV))/seaweedfs" --override-channels --channel conda-forge seaweedfs=4.18 \
-	  || echo "It could not be installed: some tests cannot run." >&2; \
-	fi
+	$(call conda-install,seaweedfs,seaweedfs=4.18,[ -x "$(VENV)/seaweedfs/bin/weed" ])
 
 $(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)
 	@echo "Installing the programs that tests/deploy runs into $(@D) ..."
