@@ -11,6 +11,7 @@ import sys
 import tarfile
 import tomllib
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -120,6 +121,26 @@ def test_a_wheel_has_the_library_that_is_published_as_source_only(tmp_path: Path
     )
     assert done.returncode == 0, done.stderr
     assert Path(done.stdout.strip()).is_relative_to(site)
+
+
+def test_a_wheel_has_the_librarys_licence_also_where_pip_left_it_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As Debian 12's pip installs it: with 'setup.py install', which only lists the licence."""
+    library, site = metadata.distribution("pysyncobj"), tmp_path / "site"
+    shutil.copytree(str(library.locate_file("pysyncobj")), site / "pysyncobj")
+    info = site / "pysyncobj.egg-info"
+    info.mkdir()
+    (info / "PKG-INFO").write_text(f"Name: pysyncobj\nVersion: {library.version}\n")
+    (info / "SOURCES.txt").write_text("LICENSE.txt\npysyncobj/syncobj.py\n")
+    monkeypatch.setenv("PYTHONPATH", str(site))
+
+    with zipfile.ZipFile(_built("wheel", ROOT, tmp_path / "wheel")) as wheel:
+        (name,) = [name for name in wheel.namelist() if name.endswith("/LICENSE.pysyncobj")]
+        licence = wheel.read(name).decode()
+    assert "MIT License" in licence
+    if original := library.read_text("licenses/LICENSE.txt"):
+        assert licence.split() == original.split()
 
 
 def test_the_build_machine_runs_the_users_command() -> None:

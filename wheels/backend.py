@@ -85,8 +85,8 @@ def _bundle(tree: Path) -> None:
     installed = metadata.distribution(LIBRARY)
     if f"{LIBRARY}=={installed.version}" != _pin():
         raise SystemExit(f"{_pin()} must be installed to build a wheel, not {installed.version}")
-    files = [Path(str(one.locate())) for one in installed.files or ()]
-    source = next(file.parent for file in files if file.name == "syncobj.py")
+    source = str(installed.locate_file(LIBRARY))
     ignored = shutil.ignore_patterns("__pycache__")
     shutil.copytree(source, tree / "distroml" / "consensus" / "bundled" / LIBRARY, ignore=ignored)
-    shutil.copy(next(f for f in files if f.name == "LICENSE.txt"), tree / f"LICENSE.{LIBRARY}")
+    # Our copy, because pip before 23.1 (Debian 12) installs the library without it.
+    shutil.copy(Path(__file__).with_name(f"LICENSE.{LIBRARY}"), tree)

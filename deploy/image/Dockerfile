@@ -17,9 +17,8 @@ ENV PATH=/opt/distroml/bin:$PATH
 FROM base AS inputs
 ARG EXTRAS=digits,kubernetes,oidc,postgres,s3,tls,tracing
 COPY . /src
-# pip before 23.1 would install PySyncObj without its licence, which goes into the wheel.
 RUN cd /src \
-    && PIP_USE_PEP517=1 pip wheel --no-cache-dir --no-deps --wheel-dir /out . \
+    && pip wheel --no-cache-dir --no-deps --wheel-dir /out . \
     && grep '^torch==' constraints.txt | tr -d '\r' > /out/torch.txt \
     && python deploy/image/requirements.py "$EXTRAS" > /out/requirements.txt
 
