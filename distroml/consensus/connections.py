@@ -106,6 +106,7 @@ class _Connection(asyncio.Protocol):
         self.owner = owner
         self.transport: asyncio.Transport | None = None
         self.established = False
+        self._aborted = False
         self.closed = asyncio.get_running_loop().create_future()
         self.last_heard = asyncio.get_running_loop().time()
         self.last_frame = self.last_heard
@@ -116,6 +117,9 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        if self._aborted:  # before it had a transport
+            self.transport.abort()
+            return
         tune_socket(self.transport.get_extra_info("socket"), self.owner.limits)
         loop = asyncio.get_running_loop()
         limit_s = self.owner.limits.handshake_timeout_s
@@ -235,6 +239,7 @@ class _Connection(asyncio.Protocol):
         self.abort()
 
     def abort(self) -> None:
+        self._aborted = True
         if self.transport is not None:
             self.transport.abort()
 

@@ -89,7 +89,8 @@ async def _link(port: int, to: int, key: bytes) -> tuple[list[str], str]:
         async with asyncio.timeout(LINK_LIMIT_S):
             await refused.wait()
     finally:
-        await links.close()
+        # That version may wait for ever for a connection that it was just accepting.
+        await asyncio.wait([asyncio.create_task(links.close())], timeout=1.0)
     return heard, said.getvalue()
 
 

@@ -493,3 +493,25 @@ async def test_a_handler_that_raises_does_not_break_the_link(net: Net) -> None:
     await until(lambda: len(net.received["b"]) == 1, "the next frame arrived all the same")
     assert b.counters["handler_errors"] == 1
     assert b.connected("a")
+
+
+async def test_closing_ends_a_connection_that_is_just_being_accepted() -> None:
+    """asyncio makes a protocol one turn before it hands it its transport."""
+    links = PeerLinks(
+        name="a",
+        incarnation=1,
+        cluster_id="test",
+        listen=Address("127.0.0.1", 0),
+        peers={},
+        limits=LinkLimits(handshake_timeout_s=600),
+    )
+    connection = links._accept()
+    closing = asyncio.create_task(links.close())
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()),
+    ):
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: connection, server.accept()[0]
+        )
+        await until(closing.done, "the links have closed")
