@@ -23,7 +23,7 @@ from distroml.client.answers import shown_status, steps
 from distroml.client.logins import FILE_VARIABLE
 from distroml.errors import ConfigError, Conflict, DistroMLError, Unavailable
 from distroml.model import TERMINAL, JobStatus
-from distroml.slurm import allocation, request, runs, step
+from distroml.slurm import allocation, receivers, request, runs, step
 from distroml.slurm.allocation import Allocation
 from distroml.slurm.cluster import Cluster, started
 from distroml.slurm.request import Request
@@ -171,6 +171,7 @@ class Batch:
         if project := wanted.document.get("project"):
             with contextlib.suppress(Conflict):
                 await cluster.client.create_project(project)
+        await receivers.allow(cluster.client, wanted.document)
         job, notes = await request.submit(wanted, self.state.credentials)
         for line in (*notes.splitlines(), f"{_title(job)} is submitted as a new run."):
             self.say(line)
@@ -204,6 +205,10 @@ class Batch:
             except DistroMLError as error:
                 where = f"not written: {error.detail}"
             self.say(f"Results of {ended['name']}: {where}")
+        if not await receivers.all_told(client):
+            self.say(
+                "A tracker or webhook does not have everything yet; the next allocation with this state directory goes on sending."
+            )
         if job["status"] not in TERMINAL:
             return EXIT_UNFINISHED
         return 0 if job["status"] == JobStatus.COMPLETED else 1
