@@ -15,7 +15,7 @@ from distroml.cli.context import (
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.progress import standby
 from distroml.cli.terminal import note, say
-from distroml.cli.tracking import show_trackers
+from distroml.cli.tracking import show_trackers, wait_for_trackers
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.client.sizes import size
@@ -182,6 +182,8 @@ def _write(
 
     async def work(client: AsyncClient) -> tuple[Json, Json]:
         found = await find_job(client, reference, use)
+        if use is Use.DELETE:
+            await wait_for_trackers(client, found)
         return found, await action(client, found["job_id"])
 
     found, answer = ctx.run(work)

@@ -1,14 +1,21 @@
-"""Experiment trackers on the command line: ``submit --track``, and their lines in ``distroml job``."""
+"""Experiment trackers on the command line: ``submit --track``, their lines in ``job``, and the wait of ``rm``."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections.abc import Sequence
 
 from distroml.cli.context import local_time
-from distroml.cli.terminal import say
-from distroml.client import Json
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
 from distroml.errors import InvalidRequest
+from distroml.model import TERMINAL
+from distroml.tracking import TrackerStatus
+
+FINISH_WAIT_S = 15.0
+POLL_S = 0.25
 
 
 def tracking_fields(given: Sequence[str]) -> Json:
@@ -49,3 +56,21 @@ def show_trackers(job: Json) -> None:
         say(f"{name:<12} {', '.join(filter(None, facts))}")
         if one["last_error"]:
             say(f"{'':<12} last error, {local_time(one['last_error_at'])}: {one['last_error']}")
+
+
+async def wait_for_trackers(client: AsyncClient, job: Json) -> None:
+    """Give the trackers of an ended job time to get its last steps, and name those that did not."""
+    if not _unfinished(job) or job["status"] not in TERMINAL:
+        return
+    note(f"Waiting up to {FINISH_WAIT_S:g} s for {', '.join(_unfinished(job))} to finish.")
+    deadline_s = time.monotonic() + FINISH_WAIT_S
+    while _unfinished(job) and time.monotonic() < deadline_s:
+        await asyncio.sleep(POLL_S)
+        job = await client.job(job["job_id"])
+    for name in _unfinished(job):
+        note(f"The run in {name} stays unfinished, and may lack steps.")
+
+
+def _unfinished(job: Json) -> list[str]:
+    trackers = job.get("trackers", {})
+    return [name for name, one in trackers.items() if not TrackerStatus(one["status"]).is_terminal]
