@@ -243,6 +243,8 @@ async def test_the_next_agent_takes_over_workers_and_their_groups(cluster, start
     assert host_wide_name(node.name, node.data_dir) in read_text(
         Path(f"/proc/{worker['pid']}/cgroup")
     )
+    # Another leader would declare the node lost before it is back, and move the rank.
+    await job.client.transfer_leadership(node.name)
     node.kill()
     killed_s = time.monotonic()
     node.start()
@@ -255,7 +257,8 @@ async def test_the_next_agent_takes_over_workers_and_their_groups(cluster, start
         "a later checkpoint",
         timeout_s=90,
     )
-    if was_in_time:
+    incidents = (await job.client.incidents(job.id))["incidents"]
+    if was_in_time and not any(one["cause"]["kind"] == "node_lost" for one in incidents):
         assert [one["pid"] for one in await job.workers(bool)] == [worker["pid"]]
     await job.client.cancel(job.id)
     await until_none(cluster, groups_of(node).numbers, "its group to be removed")
