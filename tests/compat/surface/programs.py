@@ -76,7 +76,7 @@ def _arguments(command: App) -> dict[str, Any]:
         if choices := one.get_choices(force=True):
             field["enum"] = [*choices]
         if not one.required and one.field_info.default is not one.field_info.empty:
-            field["default"] = msgspec.to_builtins(one.field_info.default)
+            field["default"] = msgspec.json.decode(msgspec.json.encode(one.field_info.default))
         options = [name for name in one.names if name.startswith("-")]
         place = [f"argument {one.index + 1}"] if one.index is not None else []
         fields |= dict.fromkeys(place + options, field)
