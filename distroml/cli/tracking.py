@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from distroml.cli.context import local_time
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
+from distroml.client.answers import unfinished_trackers
 from distroml.errors import InvalidRequest
 from distroml.model import TERMINAL
-from distroml.tracking import TrackerStatus
 
 FINISH_WAIT_S = 15.0
 POLL_S = 0.25
@@ -60,17 +60,12 @@ def show_trackers(job: Json) -> None:
 
 async def wait_for_trackers(client: AsyncClient, job: Json) -> None:
     """Give the trackers of an ended job time to get its last steps, and name those that did not."""
-    if not _unfinished(job) or job["status"] not in TERMINAL:
+    if not unfinished_trackers(job) or job["status"] not in TERMINAL:
         return
-    note(f"Waiting up to {FINISH_WAIT_S:g} s for {', '.join(_unfinished(job))} to finish.")
+    note(f"Waiting up to {FINISH_WAIT_S:g} s for {', '.join(unfinished_trackers(job))} to finish.")
     deadline_s = time.monotonic() + FINISH_WAIT_S
-    while _unfinished(job) and time.monotonic() < deadline_s:
+    while unfinished_trackers(job) and time.monotonic() < deadline_s:
         await asyncio.sleep(POLL_S)
         job = await client.job(job["job_id"])
-    for name in _unfinished(job):
+    for name in unfinished_trackers(job):
         note(f"The run in {name} stays unfinished, and may lack steps.")
-
-
-def _unfinished(job: Json) -> list[str]:
-    trackers = job.get("trackers", {})
-    return [name for name, one in trackers.items() if not TrackerStatus(one["status"]).is_terminal]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from distroml.client.transport import Json
+from distroml.tracking import TrackerStatus
 
 NOT_FINITE = "not_finite"
 """Member of an answer that says which of its metrics are null since JSON has no NaN and no infinities."""
@@ -50,3 +51,9 @@ def shown_tags(job: Json) -> str:
     """Such as ``baseline, data=v2``."""
     tags = job.get("tags", {})  # older nodes have none
     return ", ".join(f"{name}={value}" if value else name for name, value in tags.items())
+
+
+def unfinished_trackers(job: Json) -> list[str]:
+    """The trackers that are still to be sent something."""
+    trackers = job.get("trackers", {})
+    return [name for name, one in trackers.items() if not TrackerStatus(one["status"]).is_terminal]

@@ -112,14 +112,14 @@ class Node(Composition):
         stack.push_async_callback(self.collector.stop)
         self.notifier.start()
         stack.push_async_callback(self.notifier.stop)
-        converge = asyncio.create_task(self._converge(), name="converge")
-        stack.callback(converge.cancel)
-        heartbeats = asyncio.create_task(self.heartbeats.run(), name="heartbeats")
-        stack.callback(heartbeats.cancel)
-        accounts = asyncio.create_task(self.accounts.run(), name="accounts")
-        stack.callback(accounts.cancel)
-        tracking = asyncio.create_task(self.tracking.run(), name="tracking")
-        stack.callback(tracking.cancel)
+        loops = (
+            asyncio.create_task(self._converge(), name="converge"),
+            asyncio.create_task(self.heartbeats.run(), name="heartbeats"),
+            asyncio.create_task(self.accounts.run(), name="accounts"),
+            asyncio.create_task(self.tracking.run(), name="tracking"),
+        )
+        for loop in loops:
+            stack.callback(loop.cancel)
         _log.info(
             "node %s, incarnation %d: API %s, %d slots, data in %s",
             self.config.name,
@@ -132,10 +132,7 @@ class Node(Composition):
             _log.warning("%s", warning)
         gc.freeze()  # imported objects never become garbage, so stop rescanning them
         tasks = (
-            converge,
-            heartbeats,
-            accounts,
-            tracking,
+            *loops,
             self.reporter.task,
             self.doors.task,
             self.coordinator.task,

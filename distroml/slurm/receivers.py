@@ -15,11 +15,12 @@ import msgspec
 from yarl import URL
 
 from distroml.client import AsyncClient, Json
+from distroml.client.answers import unfinished_trackers
 from distroml.errors import Unavailable
 from distroml.model import TERMINAL
 from distroml.projects import DEFAULT_PROJECT
 from distroml.slurm.runs import POLL_S, listed
-from distroml.tracking import TrackerStatus, Tracking
+from distroml.tracking import Tracking
 from distroml.webhooks import DeliveryStatus
 
 TELLING_LIMIT_S: Final = 90.0
@@ -66,6 +67,5 @@ async def all_told(client: AsyncClient, limit_s: float = TELLING_LIMIT_S) -> boo
 
 async def _is_anything_pending(client: AsyncClient) -> bool:
     ended = await listed(client, status=",".join(TERMINAL))
-    trackers = [TrackerStatus(one["status"]) for job in ended for one in job["trackers"].values()]
     deliveries = [one["status"] for one in (await client.deliveries())["deliveries"]]
-    return DeliveryStatus.PENDING in deliveries or not all(one.is_terminal for one in trackers)
+    return DeliveryStatus.PENDING in deliveries or any(map(unfinished_trackers, ended))

@@ -8,9 +8,9 @@ from distroml.commands import RaiseLevel
 from distroml.errors import Conflict
 from distroml.http import limits
 from distroml.http.limits import Query, Read
-from distroml.http.problems import from_outcome
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.upgrade import ClusterView, cluster_view
+from distroml.http.writes import proposed
 
 
 def _view(call: Call) -> ClusterView:
@@ -34,10 +34,7 @@ async def finish(call: Call, query: Query) -> web.StreamResponse:
     if not view.can_finish:
         held = "; ".join(f"{one.name}: {one.holds_back}" for one in view.nodes if one.holds_back)
         raise Conflict(f"The upgrade cannot be finished yet. {held}.")
-    command = RaiseLevel(level=view.newest_level)
-    outcome = await call.services.propose(command, call.settings.write_timeout_s)
-    if outcome.error:
-        raise from_outcome(outcome.error, outcome.detail)
+    await proposed(call, RaiseLevel(level=view.newest_level))
     return json_response(_view(call))
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from distroml.accounts import Caller, Role, Token, TokenStatus
-from distroml.http.views.jobs import Timestamp, timestamp
+from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
 from distroml.spec import Name
 
 MAX_ROLES = 64
@@ -108,7 +108,7 @@ def caller_view(caller: Caller) -> CallerView:
         name=caller.name,
         roles=caller.roles,
         token_id=caller.token_id or None,
-        expires_at=_time(caller.expires_at),
+        expires_at=timestamp_or_none(caller.expires_at),
     )
 
 
@@ -121,11 +121,7 @@ def token_fields(token: Token, now: float) -> dict[str, Any]:
         "status": token.status(now),
         "created_at": timestamp(token.created_at),
         "created_by": token.created_by,
-        "expires_at": _time(token.expires_at),
-        "last_used_at": _time(token.last_used_at),
-        "revoked_at": _time(token.revoked_at),
+        "expires_at": timestamp_or_none(token.expires_at),
+        "last_used_at": timestamp_or_none(token.last_used_at),
+        "revoked_at": timestamp_or_none(token.revoked_at),
     }
-
-
-def _time(at: float | None) -> str | None:
-    return None if at is None else timestamp(at)
