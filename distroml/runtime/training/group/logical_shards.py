@@ -31,6 +31,10 @@ class LogicalShards:
         """The shards of a rank; never empty."""
         return range(*rank_slice(self.count, rank, self.world_size))
 
+    def owner_of(self, shard: int) -> int:
+        """The rank that computes a shard."""
+        return next(rank for rank in range(self.world_size) if shard in self.of_rank(rank))
+
     @property
     def mine(self) -> range:
         return self.of_rank(self.rank)

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.training.state.as_built import AsBuilt
 from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.state.optimizer_state import Groups, groups_of
@@ -79,6 +80,8 @@ class StateBlob:
 
     tensors: dict[str, Tensor]
     values: dict[str, Any]
+    regions: dict[str, Region] = field(default_factory=dict)
+    """For those of the tensors that are parts of larger ones: which part."""
 
 
 def optimizers_of(state: TrainState) -> dict[str, Optimizer]:
