@@ -1,0 +1,44 @@
+"""``Traffic``: the bytes that a rank hands to other ranks, and how many they would be without compression."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+class _Ratio(threading.local):
+    value = 1.0
+
+
+class Traffic:
+    """The counters of one generation; any thread may add to them."""
+
+    def __init__(self) -> None:
+        self.sent_bytes = 0
+        self.uncompressed_bytes = 0
+        self._ratio = _Ratio()
+        self._lock = threading.Lock()
+
+    def add(self, size_bytes: int) -> None:
+        """Count bytes that go to other ranks."""
+        with self._lock:
+            self.sent_bytes += size_bytes
+            self.uncompressed_bytes += round(size_bytes * self._ratio.value)
+
+    @contextmanager
+    def compressed(self, ratio: float) -> Iterator[None]:
+        """Each byte that this thread sends meanwhile stands for ``ratio`` bytes."""
+        before, self._ratio.value = self._ratio.value, ratio
+        try:
+            yield
+        finally:
+            self._ratio.value = before
+
+    @contextmanager
+    def instead_of(self, size_bytes: int) -> Iterator[None]:
+        """All that this thread sends meanwhile stands for ``size_bytes``."""
+        with self._lock:
+            self.uncompressed_bytes += size_bytes
+        with self.compressed(0):
+            yield
