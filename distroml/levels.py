@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 5
+NEWEST: Final = 6
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -36,6 +36,7 @@ BROUGHT: Final[dict[int, str]] = {
     3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
     4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
     5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
+    6: "strategies other than data_parallel, and compression of gradients",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -136,6 +137,18 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.tracking": 5,
     "Job.trackers": 5,
     "Outcome.job_ids": 5,
+    "Distributed.mesh": 6,
+    "Distributed.copies": 6,
+    "Distributed.schedule": 6,
+    "Distributed.sync_every_n_steps": 6,
+    "Distributed.outer_lr": 6,
+    "Distributed.outer_momentum": 6,
+    "Distributed.servers": 6,
+    "Distributed.max_staleness": 6,
+    "Compression.method": 6,
+    "Compression.rank": 6,
+    "Compression.ratio": 6,
+    "Compression.copy_every_n_steps": 6,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 
@@ -143,6 +156,15 @@ OPTIONS: Final[dict[str, int]] = {
     "dataset_options.noise": 2,
 }
 """Options of built-in models and datasets: keys of a dictionary, which older nodes would read and not know."""
+
+VALUES: Final[dict[str, tuple[int, tuple[object, ...]]]] = {
+    "distributed.strategy": (6, ("data_parallel",)),
+    "distributed.backend": (6, ("gloo", "nccl")),
+    "resources.gpus_per_worker": (6, (0,)),
+    "compression.enabled": (6, (False,)),
+}
+"""Fields of a specification to which a level brought further values, and the values that they could have before it. Older
+nodes would read the new ones and ignore them."""
 
 _T = TypeVar("_T")
 
@@ -196,21 +218,26 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
     field = None if spec is None else beyond(level, spec)
     if field is None:
         return None
+    what = f"This value of {field}" if field in VALUES else field
     return NotBuilt(
-        f"{field} is not available yet: this cluster is being upgraded, and some nodes may not know it. End the upgrade "
+        f"{what} is not available yet: this cluster is being upgraded, and some nodes may not know it. End the upgrade "
         "with 'distroml upgrade finish', or leave the field out.",
         field=field,
     )
 
 
 def _set_beyond(level: int, value: Struct, path: str) -> Iterator[str]:
-    newer, inner = _fields(type(value), level)
+    newer, _ = _fields(type(value), level)
     for field in msgspec.structs.fields(type(value)):
         name, held = f"{path}{field.name}", getattr(value, field.name)
         if field.name in newer:
             if held != _default(field):
                 yield name
-        elif field.name in inner and isinstance(held, Struct):
+        elif name in VALUES:
+            since, before = VALUES[name]
+            if since > level and held not in before:
+                yield name
+        elif isinstance(held, Struct):
             yield from _set_beyond(level, held, f"{name}.")
         elif isinstance(held, dict):
             options = (f"{name}.{key}" for key in held)

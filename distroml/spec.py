@@ -29,11 +29,15 @@ from distroml.spec_errors import (
     wrong_field,
     wrong_syntax,
 )
+from distroml.spec_strategies import MAX_WORKERS as MAX_WORKERS
+from distroml.spec_strategies import Compression as Compression
+from distroml.spec_strategies import Distributed as Distributed
+from distroml.spec_strategies import MeshShape as MeshShape
+from distroml.spec_strategies import with_plain_compression
 from distroml.text.values import make_whole
 from distroml.tracking import Tracking
 from distroml.webhooks import WebhookUrl
 
-MAX_WORKERS = 1024
 MAX_OPTIONS = 32
 
 Name = Annotated[
@@ -135,23 +139,6 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     def fewest(self) -> int:
         """Ranks that the run must have at least."""
         return self.workers if self.min_workers is None else self.min_workers
-
-
-class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How the ranks work together."""
-
-    strategy: Annotated[str, Meta(description="data_parallel")] = "data_parallel"
-    backend: Annotated[str, Meta(description="gloo, or nccl: each worker has a GPU of its own")] = (
-        "gloo"
-    )
-    reduction: Annotated[
-        str,
-        Meta(
-            description="deterministic (gradients summed in the order of logical shards: the same bits "
-            "whatever fails and however many workers there are) or fast (each worker adds its own shards first: less to "
-            "send where it has several, and other bits)"
-        ),
-    ] = "deterministic"
 
 
 class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -303,14 +290,6 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         ]
         | None
     ) = None
-
-
-class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Gradient compression; not available in this version."""
-
-    enabled: Annotated[
-        bool, Meta(description="false: gradient compression is not available in this version")
-    ] = False
 
 
 class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
@@ -498,12 +477,14 @@ def parse_spec(body: bytes) -> JobSpec:
 def _decoded(body: bytes) -> JobSpec:
     try:
         spec = msgspec.json.decode(body, type=JobSpec)
+        if spec.compression.method is not None:  # only the document tells whether 'enabled' is set
+            return convert_spec(plain_document(body))
         check(spec)
     except (msgspec.ValidationError, InvalidSpec) as error:
         document = plain_document(body)
         has_program = isinstance(document, dict) and document.get("entrypoint") is not None
-        has_tags = isinstance(document, dict) and "tags" in document
-        if make_whole(document, value_types(JobSpec, has_program=has_program)) or has_tags:
+        is_short = isinstance(document, dict) and ("tags" in document or "compression" in document)
+        if make_whole(document, value_types(JobSpec, has_program=has_program)) or is_short:
             return convert_spec(document)
         if isinstance(error, InvalidSpec):
             raise
@@ -516,7 +497,7 @@ def _decoded(body: bytes) -> JobSpec:
 def convert_spec(document: Any) -> JobSpec:
     """Validate a job specification already decoded from YAML or TOML; errors as ``parse_spec``."""
     try:
-        spec = msgspec.convert(with_plain_tags(document), type=JobSpec)
+        spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
         raise wrong_field(error, document, JobSpec) from None
     check(spec)

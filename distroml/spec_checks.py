@@ -11,6 +11,7 @@ from msgspec import Struct
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.misspelt import field_types
 from distroml.spec_scripts import check_script
+from distroml.spec_strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
 from distroml.store_urls import parse_store
 from distroml.text.lookalikes import lookalike
 from distroml.tracking import check_tracking
@@ -23,10 +24,9 @@ _ENTRYPOINT = re.compile(r"[A-Za-z_][\w]*(\.[A-Za-z_][\w]*)*:[A-Za-z_][\w]*\Z")
 # field -> (values this version runs, values it knows but does not have yet)
 _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "framework": (("pytorch",), ("jax", "tensorflow")),
-    "distributed.strategy": (
-        ("data_parallel",),
-        ("fsdp", "zero", "tensor_parallel", "pipeline_parallel", "hybrid", "parameter_server"),
-    ),
+    "distributed.strategy": ((*STRATEGIES, *ALIASES), ()),
+    "distributed.schedule": (SCHEDULES, ()),
+    "compression.method": (tuple(METHODS), ()),
     "distributed.backend": (("gloo", "nccl"), ("mpi",)),
     "distributed.reduction": (("deterministic", "fast"), ()),
     "hyperparameters.optimizer": (("adam", "adamw", "sgd"), ()),
@@ -108,19 +108,14 @@ def check(spec: JobSpec) -> None:
     for path, (available, planned) in _CHOICES.items():
         if spec.entrypoint is not None and path in ("model", "dataset"):
             continue
-        if spec.early_stopping is None and path.startswith("early_stopping."):
-            continue
-        _check_choice(path, _value_at(spec, path), available, planned)
+        if (value := _value_at(spec, path)) is not None:
+            _check_choice(path, value, available, planned)
     if spec.resources.gpus_per_worker:
         raise NotBuilt(
             "resources.gpus_per_worker must be 0; for a GPU per worker set distributed.backend to nccl.",
             field="resources.gpus_per_worker",
         )
-    if spec.compression.enabled:
-        raise NotBuilt(
-            "compression.enabled must be false: gradient compression is not available in this version.",
-            field="compression.enabled",
-        )
+    check_strategy(spec)
     _check_store(spec)
     _check_batch(spec)
     _check_finite("model_options", spec.model_options)
@@ -215,10 +210,12 @@ def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | st
     return given.get(name, table[name].default)
 
 
-def _value_at(spec: JobSpec, path: str) -> str:
+def _value_at(spec: JobSpec, path: str) -> str | None:
     value: Any = spec
     for name in path.split("."):
         value = getattr(value, name)
+        if value is None:
+            return None
     return str(value)
 
 

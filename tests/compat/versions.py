@@ -29,6 +29,7 @@ FIRST = "2bc8b45"
 AT_LEVEL_2 = "f1f4591"
 """One of those that know level 2 and nothing newer."""
 AT_LEVEL_4 = "6fe288a"
+AT_LEVEL_5 = "505018e"
 
 _IMPORTS = re.compile(r"^(\s*(?:from|import) )(distroml|pysyncobj)\b", re.MULTILINE)
 

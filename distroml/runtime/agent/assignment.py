@@ -179,6 +179,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         local_world_size=sum(one.node == member.node for one in members) if nodes else 1,
         node_rank=nodes.index(member.node) if nodes else 0,
         node_count=len(nodes) or 1,
+        nodes=tuple(one.node for one in members),
     )
 
 

@@ -69,6 +69,8 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     node_rank: int = 0
     """Index of its node among the nodes that have ranks, in rank order."""
     node_count: int = 1
+    nodes: tuple[str, ...] = ()
+    """The node of each rank, for adapters and scripts alike; empty if that is not known."""
 
     @property
     def steps_done(self) -> int:

@@ -152,6 +152,7 @@ class AgentStub:
         checkpoint: Checkpoint | None = None,
         at_boundary: bool = False,
         resume_step: int = 0,
+        nodes: Sequence[str] = (),
     ) -> Join:
         return Join(
             generation=generation,
@@ -161,6 +162,7 @@ class AgentStub:
             checkpoint=checkpoint,
             at_boundary=at_boundary,
             resume_step=resume_step,
+            nodes=tuple(nodes) or ("stub",) * world_size,
         )
 
     def plan(self, spec: JobSpec, run_id: str = "run-0", join: Join | None = None) -> WorkerPlan:
@@ -213,6 +215,7 @@ class AgentStub:
         checkpoint: Checkpoint | None = None,
         at_boundary: bool = False,
         resume_step: int = 0,
+        nodes: Sequence[str] = (),
     ) -> list[StubWorker]:
         """Make ``members`` the ranks of a generation, in this order; None is a new process."""
         ranks = []
@@ -224,6 +227,7 @@ class AgentStub:
                 checkpoint,
                 at_boundary=at_boundary and member is not None,
                 resume_step=resume_step,
+                nodes=nodes,
             )
             if member is None:
                 ranks.append(self.spawn(self.plan(spec, run_id, join)))
