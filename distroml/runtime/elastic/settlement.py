@@ -12,8 +12,8 @@ from distroml.runtime.elastic.peers import compare
 from distroml.runtime.elastic.snapshot import Snapshot
 from distroml.runtime.elastic.state import State
 from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.pieces.state_transfer import Transfer, pack
 from distroml.runtime.worker.standings import NO_STATE, Standing, choose_source, gather_standings
-from distroml.runtime.worker.state_transfer import Transfer, pack
 
 SCRATCH = "scratch"
 

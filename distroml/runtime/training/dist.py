@@ -25,7 +25,6 @@ from distroml.runtime.control.console import say
 from distroml.runtime.training import step_notes
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn
 from distroml.runtime.training.gradients.reduction import ALIGNMENT, Line
-from distroml.runtime.training.gradients.sync import GradientSync
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.device import CPU
 from distroml.runtime.training.group.exchanges import Exchanges
@@ -33,7 +32,7 @@ from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.kept_gradients import KeptGradients
 from distroml.runtime.training.metrics import as_metrics
-from distroml.runtime.training.optimizer_watch import OptimizerWatch, clip
+from distroml.runtime.training.optimizer_watch import OptimizerWatch
 from distroml.runtime.training.scaled_loss import remember_scaling, unscaled
 from distroml.runtime.training.state.as_built import added
 from distroml.runtime.training.state.precision import LossScale, at_full_precision
@@ -42,6 +41,7 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.statistics import RunningStatistics
 from distroml.runtime.training.step_notes import BUSY as BUSY
 from distroml.runtime.training.step_notes import ShardNote, StepTotals
+from distroml.runtime.training.step_rules import GradientExchange, StepRules
 from distroml.runtime.training.step_start import StepStart
 from distroml.spec import JobSpec
 
@@ -67,6 +67,7 @@ class ShardDone(BaseException):
 class _Step:
     """The step that is under way."""
 
+    state: TrainState
     shards: Sequence[LocalBatch]
     """This rank's shards."""
     flags: int
@@ -105,8 +106,9 @@ class Dist(Exchanges):
     _statistics: RunningStatistics
     _watch: OptimizerWatch
     _gradients: KeptGradients
+    _rules: StepRules
     _is_attached = False
-    """Whether there is a model to train, to which the four fields above belong."""
+    """Whether there is a model to train, to which the fields above belong."""
 
     def __init__(
         self,
@@ -135,7 +137,7 @@ class Dist(Exchanges):
         """The job's seed, if user code may draw random numbers after ``backward``."""
         self._may_shrink = False
         """Whether this job's ranks may become fewer than its logical shards."""
-        self._sync: GradientSync | None = None
+        self._sync: GradientExchange | None = None
         self._scale: LossScale | None = None
         self._versions: list[int] = []
         """How often each trained parameter had been changed in place when its gradient was there."""
@@ -152,6 +154,7 @@ class Dist(Exchanges):
         also: Mapping[str, nn.Module] | None = None,
         optimizers: Sequence[Optimizer] = (),
         line: Line | None = None,
+        strategy: StepRules | None = None,
     ) -> None:
         """Train ``state`` from now on; to be called before the first step.
 
@@ -160,6 +163,7 @@ class Dist(Exchanges):
             also: further modules that the job trains, by name.
             optimizers: those that it uses beside the state's.
             line: exchanges gradients; None: the group does.
+            strategy: None: each rank holds everything.
         """
         knobs = spec.hyperparameters
         remember_scaling()
@@ -171,13 +175,12 @@ class Dist(Exchanges):
         self._trained = TrainedParameters({"": state.model, **(also or {})})
         self._known = self._trained.modules
         self._statistics = RunningStatistics(self._trained.modules)
-        self._watch = OptimizerWatch(knobs.clip_norm, self.device.type)
+        self._rules = strategy or StepRules(spec)
+        self._watch = OptimizerWatch(knobs.clip_norm, self.device.type, self._rules.clip)
         self._gradients = KeptGradients(
             state, self._trained, optimizers, self._watch, shared=self.shards.count > 1
         )
-        if self.shards.count > 1 or knobs.accumulate > 1:
-            reduction = spec.distributed.reduction
-            self._sync = GradientSync(self._trained, self._group, self.shards, reduction, line)
+        self._sync = self._rules.exchange(self._trained, self._group, self.shards, line)
         self._is_attached = True
 
     def close(self) -> None:
@@ -250,7 +253,7 @@ class Dist(Exchanges):
         To be called between ``backward`` and the optimizer's step. ``hyperparameters.clip_norm`` clips without
         a call, separately for each optimizer.
         """
-        return clip(self._trained.all, norm)
+        return self._rules.clip(self._trained.all, norm)
 
     # --- for the step loop -------------------------------------------------------------------------------------
 
@@ -276,7 +279,7 @@ class Dist(Exchanges):
             _warn_of_additions(state)
         start = StepStart(state, self._trained.modules.values())
         notes = [ShardNote(one.ids_digest) for one in shards]
-        self._current = _Step(shards, flags, ready, start, notes)
+        self._current = _Step(state, shards, flags, ready, start, notes)
         self._gradients.put_back(state)
         self._versions = self._trained.versions()
         self._statistics.remember()
@@ -486,6 +489,7 @@ class Dist(Exchanges):
         self.waited_s, self._waited_before_s = waited_s - self._waited_before_s, waited_s
         if totals.flags & ENOUGH and step.calls > 0:
             raise StepWithdrawn
+        self._rules.commit(step.state)
 
 
 def _warn_of_additions(state: TrainState) -> None:

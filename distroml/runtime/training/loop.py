@@ -30,9 +30,9 @@ from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.snapshot import Checkpointer
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_metrics import StepMetrics
 from distroml.runtime.training.step_notes import StepTotals
+from distroml.runtime.training.strategies.strategy import Strategy
 from distroml.runtime.training.timing import StepClock
 
 
@@ -40,7 +40,7 @@ from distroml.runtime.training.timing import StepClock
 class Training:
     """One generation's step loop and all it works with."""
 
-    adapter: FrameworkAdapter
+    strategy: Strategy
     run: Run
     source: BatchSource
     dist: Dist
@@ -74,6 +74,10 @@ class Training:
     _checked_best_metric: bool = False
 
     @property
+    def adapter(self) -> FrameworkAdapter:
+        return self.strategy.adapter
+
+    @property
     def state(self) -> TrainState:
         return self.run.state
 
@@ -102,10 +106,11 @@ class Training:
         if self.checkpointer is None:
             return None
         return self.checkpointer.save_last(
-            self.run.blob(self.adapter),
+            self.run.blob(self.strategy),
             self.state.step,
             self.source.cursor(self.state.step),
             self.answered,
+            pieces=self.strategy.owned(self.state),
         )
 
     def position(self, *, evaluating: bool = False) -> Position:
@@ -132,9 +137,10 @@ class Training:
         lr = _lr_of(self.state)
         self._places = scheduling.places(self.state.scheduler)
         flags = self.flags() | ENOUGH * run.course.asked_to_end
+        self.strategy.refresh(run.state)
         try:
-            run.state, totals, returned = take_step(
-                self.adapter, run.state, dist, parts, flags, self._ready
+            run.state, totals, returned = self.strategy.take_step(
+                run.state, dist, parts, flags, self._ready
             )
         except StepWithdrawn:
             self._withdraw()
@@ -153,9 +159,11 @@ class Training:
         speed = {"lr": lr, "step_time": step_time, "throughput": throughput}
         self._tell_of_step(totals, returned, parts[-1].samples, speed)
         done_s = time.perf_counter()
+        asked = totals.save_request > self.answered
+        ends = bool(totals.flags) or self._is_over
+        self.strategy.after_step(run, lasting=ends or self._save_is_due(asked=asked))
         if self._evaluation_is_due():
             self._evaluate()
-        asked = totals.save_request > self.answered
         self.answered = max(self.answered, totals.save_request)
         if not totals.flags and not self._is_over:
             self._save_if_due(busy=dist.busy, any_busy=totals.any_busy, asked=asked)
@@ -275,11 +283,12 @@ class Training:
         if run.evaluated >= step:
             return
         self.link.progress(self.position(evaluating=True))
+        self.strategy.refresh(self.state)
         seed_all(self.adapter.spec.seed, "evaluate", step)
         before = scheduling.places(self.state.scheduler)
         spec = self.adapter.spec
         with measuring(self.state), computing_in(spec.precision, self.dist.device.type):
-            returned, stop = take_stop(self.adapter.evaluate(self.state, self.dist))
+            returned, stop = take_stop(self.strategy.evaluate(self.state, self.dist))
             found = as_metrics(returned, "evaluate")
             stopping, ended = self._judge(found, stop=stop)
         if scheduling.places(self.state.scheduler) != before:
@@ -327,16 +336,20 @@ class Training:
         stopping, reason = early_stopping.judge(rule, so_far, value, self.state.step)
         return stopping, ended or reason or ""
 
+    def _save_is_due(self, *, asked: bool) -> bool:
+        every = self.adapter.spec.checkpointing.every_n_steps
+        return self.checkpointer is not None and (asked or self.state.step % every == 0)
+
     def _save_if_due(self, *, busy: bool, any_busy: bool, asked: bool = False) -> None:
         """Save this step if due. If a rank is still busy, the checkpoint could not be completed, so
         none saves and that rank reports it."""
         step = self.state.step
-        due = asked or step % self.adapter.spec.checkpointing.every_n_steps == 0
-        if self.checkpointer is None or not due:
+        if self.checkpointer is None or not self._save_is_due(asked=asked):
             return
         if not any_busy:
-            blob, cursor = self.run.blob(self.adapter), self.source.cursor(step)
-            self.checkpointer.save(blob, step, cursor, self.answered)
+            blob, cursor = self.run.blob(self.strategy), self.source.cursor(step)
+            pieces = self.strategy.owned(self.state)
+            self.checkpointer.save(blob, step, cursor, self.answered, pieces=pieces)
         elif busy:
             self.checkpointer.leave_out(step)
 

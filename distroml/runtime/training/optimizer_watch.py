@@ -22,9 +22,16 @@ class OptimizerWatch:
     Args:
         clip_norm: the gradients of each optimizer are clipped to this norm just before it uses them.
         device_type: of the autocast region in which a training step runs; an optimizer computes outside of it.
+        clipping: in place of ``clip``, where this rank has only a part of the gradients.
     """
 
-    def __init__(self, clip_norm: float | None = None, device_type: str = "cpu") -> None:
+    def __init__(
+        self,
+        clip_norm: float | None = None,
+        device_type: str = "cpu",
+        clipping: Callable[[Iterable[nn.Parameter], float], Tensor] | None = None,
+    ) -> None:
+        self._clipping = clipping or clip
         self._clip_norm, self._device_type = clip_norm, device_type
         self._thread: int | None = None
         self._casting = False
@@ -82,7 +89,7 @@ class OptimizerWatch:
             # A GradScaler leaves it to some optimizers to undo its scale.
             scale = getattr(optimizer, "grad_scale", None)
             norm = self._clip_norm * (1.0 if scale is None else float(scale))
-            clip(parameters_of(optimizer), norm)
+            self._clipping(parameters_of(optimizer), norm)
 
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self._thread != threading.get_ident():

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 from torch import Tensor
@@ -15,7 +15,6 @@ from distroml.runtime.checkpoint.manifest import LEDGER_VALUE, METRICS_VALUE, VA
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.user_code import run_values
 from distroml.runtime.training import modes
-from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
 from distroml.runtime.training.early_stopping import Progress
 from distroml.runtime.training.metrics import first_of
@@ -34,6 +33,14 @@ MAX_KEPT_METRICS = 4 * MAX_METRIC_NAMES
 """Names of which the newest value is kept; it is part of each checkpoint, and user code may make new ones in each step."""
 MAX_KEPT_RECORDS = 2048
 """Records that each rank keeps, since those that rank 0 reported last may have died with its node."""
+
+
+class Serializer(Protocol):
+    """Puts a state to rest and back: an adapter all of it, a strategy its common part."""
+
+    def serialize_state(self, state: TrainState) -> StateBlob: ...
+
+    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState: ...
 
 
 class Course(msgspec.Struct, omit_defaults=True):
@@ -91,14 +98,14 @@ class Run:
 
     def take(
         self,
-        adapter: FrameworkAdapter,
+        serializer: Serializer,
         blob: StateBlob,
         step: int,
         records: Sequence[MetricRecord] = (),
     ) -> None:
         """Take over the run that ``blob`` holds, in place. ``records`` are the newest ones of the rank that had it."""
         theirs, gradients = _without_gradients(blob)
-        self.state = adapter.restore_state(self.state, theirs)
+        self.state = serializer.restore_state(self.state, theirs)
         self.state.gradients = gradients
         self.state.step = step
         # JSON has no NaN: a checkpoint holds null in its place
@@ -133,9 +140,9 @@ class Run:
             self.records.extend(own)
         self.records.extend(records)
 
-    def blob(self, adapter: FrameworkAdapter) -> StateBlob:
+    def blob(self, serializer: Serializer) -> StateBlob:
         """The state at rest, with what belongs to the run."""
-        blob = adapter.serialize_state(self.state)
+        blob = serializer.serialize_state(self.state)
         more: dict[str, Any] = {"course": msgspec.to_builtins(self.course)}
         if self.data:
             more["data"] = self.data

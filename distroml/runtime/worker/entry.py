@@ -7,6 +7,7 @@ gone, and its state is worth keeping. Any other exception ends it with one Faile
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import sys
@@ -137,6 +138,18 @@ class Worker:
             finished = self._one_generation(self.prepared)
             if finished is not None:
                 return finished
+            if self.prepared.is_spent:
+                self._prepare_again()
+
+    def _prepare_again(self) -> None:
+        """Build adapter and model anew, once the old ones have given their memory back."""
+        assert self.prepared is not None
+        checkpointer, left_at = self.prepared.checkpointer, self.prepared.left_at
+        self.prepared = None
+        gc.collect()
+        self.prepared = prepare(self.plan, lambda: None)
+        self.prepared.committed = lambda: self.orders.committed
+        self.prepared.checkpointer, self.prepared.left_at = checkpointer, left_at
 
     def _become_program(self) -> None:
         """Set up the job's secrets and code, before anything of the user's is imported."""
@@ -184,7 +197,7 @@ class Worker:
                 step=self.step,
                 at=at,
                 reason=reason,
-                has_state=prepared.run is not None,
+                has_state=prepared.run is not None and not prepared.is_spent,
                 bereft=bereft,
             )
         )

@@ -16,6 +16,7 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import Join
+from distroml.runtime.layout.placement import layout_of
 from distroml.runtime.training.batches.indexed import BatchSource
 from distroml.runtime.training.dist import STOP, VACATE, Dist
 from distroml.runtime.training.group.device import CPU
@@ -24,9 +25,11 @@ from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop import Training
 from distroml.runtime.training.run import Run
-from distroml.runtime.training.state.digest import state_digest
+from distroml.runtime.training.state.digest import gathered_digest, state_digest
 from distroml.runtime.training.state.seeding import seed_build
 from distroml.runtime.training.state.snapshot import Checkpointer
+from distroml.runtime.training.strategies.strategy import Seat
+from distroml.runtime.worker.piece_settlement import PieceSettlement
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.settlement import Settlement
 from distroml.runtime.worker.sources import open_source
@@ -66,7 +69,9 @@ class Membership:
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
-        self._settlement = Settlement(join, group, prepared, link, flags)
+        self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size)
+        kind = PieceSettlement if self._layout.holders else Settlement
+        self._settlement = kind(join, group, prepared, link, flags)
 
     def close(self) -> None:
         """Leave, in whatever state the group is."""
@@ -74,6 +79,7 @@ class Membership:
             self._group.close()  # first, because that aborts operations in flight
         finally:
             self._dist.close()
+            self._prepared.strategy.leave()
 
     def live(self) -> WorkerOutcome | None:
         """The outcome of the run, or None where the ranks left together for the next generation.
@@ -85,6 +91,8 @@ class Membership:
         self._tell(WorkerPhase.CONNECTING)
         self._group.open()
         line = self._device_group()
+        strategy = self._prepared.strategy
+        strategy.join(Seat(self._group, self._dist.shards, self._layout, line))
         self._mark(met_at=host_time())
         self._tell(WorkerPhase.RESTORING)
         # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.
@@ -103,6 +111,7 @@ class Membership:
             also=also,
             optimizers=optimizers,
             line=line,
+            strategy=strategy,
         )
         self._tell(WorkerPhase.TRAINING)
         training = self._training(run, source)
@@ -135,8 +144,9 @@ class Membership:
         run = prepared.run
         assert run is not None
         source.recall(run.data)
-        prepared.former = self._join.generation
+        prepared.former, prepared.began_step = self._join.generation, run.state.step
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
+        prepared.strategy.begin(run)
         self._mark(restored_at=host_time(), resume_step=run.state.step, source=told)
         if settlement.is_source and run.records:
             # Rank 0's last records may have been lost with it; duplicates are ignored.
@@ -148,7 +158,7 @@ class Membership:
     def _training(self, run: Run, source: BatchSource) -> Training:
         prepared = self._prepared
         return Training(
-            adapter=prepared.adapter,
+            strategy=prepared.strategy,
             run=run,
             source=source,
             dist=self._dist,
@@ -179,7 +189,8 @@ class Membership:
         self._tell(WorkerPhase.TRAINING)
         prepared = self._prepared
         if prepared.checkpointer is not None and prepared.run is not None:
-            prepared.checkpointer.make_room(prepared.run.blob(prepared.adapter))
+            run, strategy = prepared.run, prepared.strategy
+            prepared.checkpointer.make_room(run.blob(strategy), pieces=strategy.owned(run.state))
 
     def _part_in_order(self) -> None:
         """Leave together: all ranks have completed the step, and none should see another's sockets close before it knows
@@ -192,12 +203,17 @@ class Membership:
     def _finish(self, training: Training, *, stopped: bool) -> WorkerOutcome:
         """Save the last checkpoint and leave together."""
         checkpoint_step = training.save_last()
+        run, strategy = training.run, training.strategy
+        common = run.blob(strategy)
+        if self._layout.holders:
+            digest = gathered_digest(self._group, common, strategy.owned(run.state))
+        else:
+            digest = state_digest(common)
         self._group.barrier()
-        run = training.run
         return WorkerOutcome(
             step=run.state.step,
             epoch=run.state.epoch,
-            state_digest=state_digest(run.blob(training.adapter)),
+            state_digest=digest,
             sample_digest=run.ledger,
             metrics=run.metrics,
             stopped=stopped,

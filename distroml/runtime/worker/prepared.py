@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+
+from torch import Tensor
 
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.stores.opening import Stores
@@ -26,6 +28,8 @@ from distroml.runtime.training.state.seeding import (
 )
 from distroml.runtime.training.state.snapshot import Checkpointer
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.strategies.choosing import strategy_of
+from distroml.runtime.training.strategies.strategy import Strategy
 
 DATA = "data"
 """The word that seeds whatever builds data."""
@@ -36,7 +40,7 @@ class Prepared:
     """The parts of a worker that do not depend on other ranks."""
 
     plan: WorkerPlan
-    adapter: FrameworkAdapter
+    strategy: Strategy
     dataset: Dataset | None
     """None: the adapter brings a stream or data loaders."""
     fresh: TrainState
@@ -57,6 +61,16 @@ class Prepared:
     left_at: float | None = None
     """When (Unix seconds) it left the generation before."""
     source: BatchSource | None = None
+    began_step: int = 0
+    """From where generation ``former`` went on."""
+    outline: dict[str, Tensor] = field(default_factory=dict)
+    """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
+    is_spent: bool = False
+    """Whether the run must begin again, although ``fresh`` has been trained: then the process prepares once more."""
+
+    @property
+    def adapter(self) -> FrameworkAdapter:
+        return self.strategy.adapter
 
 
 def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
@@ -90,12 +104,14 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     # Built here, so that the other ranks do not wait for it in the first epoch.
     holdout = adapter.holdout
     keep_generators(dataset=dataset, holdout=holdout)
+    strategy = strategy_of(adapter)
     seed_build(seed, "model")
-    fresh = adapter.new_state()
+    fresh = strategy.new_state()
     keep_generators(adapter=adapter, model=fresh.model)
     return Prepared(
         plan=plan,
-        adapter=adapter,
+        strategy=strategy,
+        outline=strategy.outline(fresh) if plan.spec.init_from else {},
         dataset=dataset,
         stream=stream,
         fresh=fresh,

@@ -16,10 +16,12 @@ from distroml.runtime.checkpoint.stores.opening import LOCAL
 from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join
-from distroml.runtime.control.user_code import check_unchanged, digest_of, loaded
+from distroml.runtime.control.user_code import Sources, check_unchanged, digest_of, loaded
 from distroml.runtime.training.dist import BUSY
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.pieces.state_transfer import Transfer, pack
+from distroml.runtime.training.pieces.transfer import gather_values
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.at_rest import model_sha256
 from distroml.runtime.training.state.snapshot import (
@@ -28,7 +30,7 @@ from distroml.runtime.training.state.snapshot import (
     read_checkpoint,
     read_weights,
 )
-from distroml.runtime.training.state.weights_file import load_weights
+from distroml.runtime.training.strategies.strategy import STRATEGY_PREFIX
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.standings import (
     NO_STATE,
@@ -36,10 +38,8 @@ from distroml.runtime.worker.standings import (
     check_agreement,
     check_same_code,
     choose_source,
-    gather_sources,
     gather_standings,
 )
-from distroml.runtime.worker.state_transfer import Transfer, pack
 
 
 class Settlement:
@@ -87,14 +87,14 @@ class Settlement:
                 position=prepared.run.position if prepared.run else NO_STATE,
                 total_steps=total_steps,
                 dataset=hashlib.sha256(dataset.encode()).digest(),
-                model=model_sha256(prepared.run.state if prepared.run else prepared.fresh),
+                model=self._model_sha256(),
                 flags=self._flags() | BUSY * self.busy,
                 former=prepared.former,
                 code=digest_of(loaded().sources),
             ),
         )
         if len({one.code for one in standings}) > 1:  # the ranks may still have the same modules
-            sources = gather_sources(group, loaded().sources)
+            sources = gather_values(group, loaded().sources, Sources)
             with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
                 group.barrier()
             check_same_code(sources, choose_source(standings, None) or 0, group.rank)
@@ -102,18 +102,28 @@ class Settlement:
         for one in standings:
             self.wishes |= one.flags & ~BUSY
             self.any_busy |= bool(one.flags & BUSY)
-        checkpoint = self._join.checkpoint
+        return self._find_state(standings)
+
+    def _model_sha256(self) -> bytes:
+        prepared = self._prepared
+        return model_sha256(prepared.run.state if prepared.run else prepared.fresh)
+
+    def _find_state(self, standings: list[Standing]) -> str:
+        """Take the furthest state, and say where it came from."""
+        group, checkpoint = self._group, self._join.checkpoint
         holder = choose_source(standings, 2 * self._join.steps_done if checkpoint else None)
-        self._check_not_bereft(standings, holder)
-        self.is_source = holder == group.rank
         if holder is not None:
             furthest = standings[holder].position
+            formerly = max(one.former for one in standings if one.position == furthest)
+            self._check_not_bereft(furthest // 2, formerly)
+            self.is_source = holder == group.rank
             behind = [rank for rank, one in enumerate(standings) if one.position != furthest]
             # A rank without state gets all records: the ranks that reported them may have died
             # before they were delivered.
             least_done = min(one.position // 2 for one in standings)
             self._share(Transfer(group, holder, behind), holder, behind, least_done)
             return f"rank {holder}"
+        self._check_not_bereft(self._join.steps_done)
         if checkpoint is not None:
             self._read(checkpoint)
             return f"checkpoint of step {checkpoint.step}"
@@ -128,33 +138,34 @@ class Settlement:
         if start is None or start.file is None:
             return "scratch"
         if self._group.rank == 0:
-            count = load_weights(self._prepared.fresh.model, start.file)
+            count = self._prepared.strategy.load_weights(self._prepared.fresh, start.file)
             say(f"begins with the {count} tensors of {start.file}")
         return "a file of weights"
 
-    def _check_not_bereft(self, standings: list[Standing], holder: int | None) -> None:
+    def _check_not_bereft(self, step: int, formerly: int = -1) -> None:
         """Check that the ranks have the state that they were meant to resume from. All reach the
         same conclusion.
 
         A rank from the previous generation is at least as far as any checkpoint completed there,
         though it may lack the very last step.
 
+        Args:
+            formerly: the newest generation that a holder of ``step`` was in.
+
         Raises:
             Bereft: the holder of the state ended while this generation was being formed. The
                 coordinator assumes that the ranks are past the previous generation's checkpoints,
                 so it may at any moment commit one that is ahead of them.
         """
-        step, formerly = self._join.steps_done, -1
-        if holder is not None:
-            position = standings[holder].position
-            step = position // 2
-            formerly = max(one.former for one in standings if one.position == position)
         if step < self._join.resume_step and formerly < self._join.generation - 1:
-            with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
-                self._group.barrier()
-            raise Bereft(
+            raise self._bereft(
                 f"no rank that is left has the {self._join.resume_step} steps from which this generation was to go on"
             )
+
+    def _bereft(self, reason: str) -> Bereft:
+        with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
+            self._group.barrier()
+        return Bereft(reason)
 
     def _share(
         self, transfer: Transfer, holder: int, behind: list[int], since_step: int = 0
@@ -164,12 +175,12 @@ class Settlement:
         if rank == holder:
             run = self._begin_run()
             if behind:
-                blob, records = run.blob(self._prepared.adapter), run.records_since(since_step)
+                blob, records = run.blob(self._prepared.strategy), run.records_since(since_step)
                 transfer.send(pack(blob, run.state.step, records))
         elif rank in behind:
             # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
             arrived = transfer.receive()
-            self._begin_run().take(self._prepared.adapter, *arrived)
+            self._begin_run().take(self._prepared.strategy, *arrived)
         elif behind:
             transfer.attend()
 
@@ -190,21 +201,26 @@ class Settlement:
     def _take_from(self, checkpoint: Checkpoint) -> None:
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         if self._join.weights_only:
-            adapter, fresh = self._prepared.adapter, self._prepared.fresh
-            blob = read_weights(store, checkpoint, Run(fresh).blob(adapter))
-            self._begin_run().take(adapter, blob, 0)
+            strategy, fresh = self._prepared.strategy, self._prepared.fresh
+            blob = read_weights(store, checkpoint, Run(fresh).blob(strategy))
+            self._begin_run().take(strategy, blob, 0)
             return
         manifest, blob = read_checkpoint(store, checkpoint)
-        is_own = checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
+        for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
+            del blob.tensors[name]
+        is_own = self._is_own(checkpoint)
         if is_own:
             check_unchanged(blob.values, manifest.step)
         else:
-            own = model_of(Run(self._prepared.fresh).blob(self._prepared.adapter))
+            own = model_of(Run(self._prepared.fresh).blob(self._prepared.strategy))
             check_same_model(model_of(blob), own, checkpoint)
         run = self._begin_run()
-        run.take(self._prepared.adapter, blob, manifest.step)
+        run.take(self._prepared.strategy, blob, manifest.step)
         if not is_own:
             run.begin_anew()
+
+    def _is_own(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
 
     def _begin_run(self) -> Run:
         """The run of this process; if it has none yet, from scratch."""

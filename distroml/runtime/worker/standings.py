@@ -47,19 +47,6 @@ def gather_standings(group: RankGroup, mine: Standing) -> list[Standing]:
     return [Standing(*_ROW.unpack(bytes(row.numpy()))) for row in rows]
 
 
-def gather_sources(group: RankGroup, mine: Sources) -> list[Sources]:
-    """The sources of each rank, in rank order."""
-    data = msgspec.json.encode(mine)
-    sizes = group.all_gather(torch.tensor([len(data)]))
-    row = torch.zeros(int(sizes.max()), dtype=torch.uint8)
-    row[: len(data)] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-    rows = group.all_gather(row)
-    return [
-        msgspec.json.decode(bytes(row[:size].numpy()), type=Sources)
-        for row, size in zip(rows, sizes.flatten().tolist(), strict=True)
-    ]
-
-
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
     """Check that all ranks run the code of rank ``source``, whose state the run goes on with.
 

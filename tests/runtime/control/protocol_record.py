@@ -32,7 +32,7 @@ BETWEEN_RANKS = (
     "training/step_notes.py",
     "worker/settlement.py",
     "worker/standings.py",
-    "worker/state_transfer.py",
+    "training/pieces/state_transfer.py",
 )
 _LAYOUT = {
     tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENCODING,

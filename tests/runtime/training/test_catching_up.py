@@ -10,6 +10,7 @@ import pytest
 from distroml.runtime.training.dist import MOVE, STOP, VACATE
 from distroml.runtime.training.loop import Training
 from distroml.runtime.training.run import Course
+from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import convert_spec
 
 
@@ -21,7 +22,7 @@ class Saver:
     def __init__(self) -> None:
         self.told: list[tuple[str, int]] = []
 
-    def save(self, blob: object, step: int, *_: object) -> None:
+    def save(self, blob: object, step: int, *_: object, pieces: Any = ()) -> None:
         self.told.append(("save", step))
 
     def leave_out(self, step: int) -> None:
@@ -37,7 +38,7 @@ def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     spec = convert_spec({"checkpointing": {"every_n_steps": 5}})
     adapter = SimpleNamespace(spec=spec)
     training = Training(
-        adapter=cast(Any, adapter),
+        strategy=DataParallel(cast(Any, adapter)),
         run=cast(Any, run),
         source=cast(Any, source),
         dist=cast(Any, None),

@@ -18,6 +18,7 @@ from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.loop import Training
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks
 
@@ -110,7 +111,7 @@ class Rank:
         dist = Dist(group, shards)
         dist.attach(self.run.state, self.adapter.spec)
         self.training = Training(
-            adapter=self.adapter,
+            strategy=DataParallel(self.adapter),
             run=self.run,
             source=self.source,
             dist=dist,

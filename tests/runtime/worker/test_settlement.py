@@ -11,6 +11,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.training.builtin import load_adapter
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.settlement import Settlement
 from tests.runtime.worker.test_training import spec_of
@@ -41,7 +42,7 @@ def test_a_transfer_that_breaks_is_no_state(tmp_path: Any) -> None:
     adapter = load_adapter(spec)
     prepared = Prepared(
         plan=plan,
-        adapter=adapter,
+        strategy=DataParallel(adapter),
         dataset=None,
         stream=None,
         fresh=adapter.new_state(),

@@ -7,8 +7,8 @@ import torch
 
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.pieces.state_transfer import FIRST_BYTES, Arrived, Transfer, pack
 from distroml.runtime.training.state.train_state import StateBlob
-from distroml.runtime.worker.state_transfer import FIRST_BYTES, Arrived, Transfer, pack
 from tests.runtime.worker.rank_threads import run_ranks
 
 STEP = 7

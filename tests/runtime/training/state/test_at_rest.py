@@ -19,6 +19,7 @@ from torch.optim import lr_scheduler as schedulers
 
 from distroml.errors import DistroMLError
 from distroml.model import Checkpoint
+from distroml.runtime.training.pieces.state_transfer import Transfer, pack
 from distroml.runtime.training.state import at_rest, lr_schedule
 from distroml.runtime.training.state.snapshot import check_same_model, model_of, share_of
 from distroml.runtime.training.state.tensor_bytes import (
@@ -28,7 +29,6 @@ from distroml.runtime.training.state.tensor_bytes import (
     tensor_view,
 )
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
-from distroml.runtime.worker.state_transfer import Transfer, pack
 from tests.runtime.worker import odd_modules as odd
 
 STEPS = 3

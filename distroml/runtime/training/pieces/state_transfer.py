@@ -1,6 +1,6 @@
 """Sends the furthest state to the ranks that are behind.
 
-The holder of the furthest state (``standings``) sends it, in a few flat pieces of memory: to all at once, or straight
+The holder of the furthest state sends it, in a few flat blocks of memory: to all at once, or straight
 to the one rank that lacks it, as after most failures. Only the holder packs what it has.
 """
 
@@ -15,12 +15,13 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.state.at_rest import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 
-PIECE_BYTES = 64 * 1024 * 1024
+ROUND_BYTES = 64 * 1024 * 1024
 """Sent at once: bounds the memory that a transfer needs beside the state itself."""
 FIRST_BYTES = 64 * 1024
 """Size of the first message, which holds the sizes and as much of the header as fits."""
@@ -37,6 +38,7 @@ class Tensors(msgspec.Struct, frozen=True):
     shapes: list[list[int]]
     values: dict[str, Any]
     records: list[MetricRecord]
+    regions: dict[str, Region] = {}
 
 
 class Arrived(NamedTuple):
@@ -75,8 +77,20 @@ def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> Pa
         shapes=[list(tensor.shape) for tensor in tensors],
         values=to_store(blob),
         records=list(records),
+        regions=blob.regions,
     )
     return Parcel(msgspec.msgpack.encode(header), tensors)
+
+
+def allocate(header: bytes) -> Arrived:
+    """What a parcel's header describes, with tensors that are yet to be filled."""
+    described = msgspec.msgpack.decode(header, type=Tensors)
+    kinds = zip(described.names, described.shapes, described.dtypes, strict=True)
+    tensors = {
+        name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, shape, dtype in kinds
+    }
+    blob = StateBlob(tensors, from_store(described.values), described.regions)
+    return Arrived(blob, described.step, described.records)
 
 
 class Transfer:
@@ -100,8 +114,8 @@ class Transfer:
         self._group.broadcast(torch.frombuffer(first, dtype=torch.uint8), self._source)
         if rest := bytearray(header[_HEADER_BYTES:]):
             self._pass_on(torch.frombuffer(rest, dtype=torch.uint8))
-        for piece in _pieces(parcel.tensors):
-            self._pass_on(piece[0] if len(piece) == 1 else torch.cat(piece))
+        for parts in in_rounds(parcel.tensors, ROUND_BYTES):
+            self._pass_on(parts[0] if len(parts) == 1 else torch.cat(parts))
 
     def receive(self) -> Arrived:
         """Receive the state, on a rank that is behind."""
@@ -110,26 +124,20 @@ class Transfer:
             rest = torch.empty(header_bytes - len(header), dtype=torch.uint8)
             self._pass_on(rest)
             header += bytes(rest.numpy())
-        described = msgspec.msgpack.decode(header, type=Tensors)
-        tensors = [
-            torch.empty(shape, dtype=getattr(torch, dtype))
-            for shape, dtype in zip(described.shapes, described.dtypes, strict=True)
-        ]
-        for piece in _pieces(tensors):
-            flat = torch.empty(sum(map(len, piece)), dtype=torch.uint8)
+        arrived = allocate(header)
+        for parts in in_rounds(list(arrived.blob.tensors.values()), ROUND_BYTES):
+            flat = torch.empty(sum(map(len, parts)), dtype=torch.uint8)
             self._pass_on(flat)
-            for part, came in zip(piece, flat.split([len(part) for part in piece]), strict=True):
+            for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
                 part.copy_(came)
-        named = dict(zip(described.names, tensors, strict=True))
-        blob = StateBlob(named, from_store(described.values))
-        return Arrived(blob, described.step, described.records)
+        return arrived
 
     def attend(self) -> None:
         """Take part on a rank that neither sends nor needs the state."""
         header_bytes, state_bytes, header = self._first()
         sizes = [header_bytes - len(header)] * (header_bytes > len(header))
-        full, rest = divmod(state_bytes, PIECE_BYTES)
-        sizes += [PIECE_BYTES] * full + [rest] * (rest > 0)
+        full, rest = divmod(state_bytes, ROUND_BYTES)
+        sizes += [ROUND_BYTES] * full + [rest] * (rest > 0)
         for size in sizes:
             self._pass_on(torch.empty(0 if self._direct else size, dtype=torch.uint8))
 
@@ -164,21 +172,21 @@ class Transfer:
             group.all_to_all(nothing, nothing, nowhere, nowhere)
 
 
-def _pieces(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """The tensors' memory as lists of byte views of at most ``PIECE_BYTES`` together."""
-    piece: list[Tensor] = []
-    room = PIECE_BYTES
+def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tensor]]:
+    """The tensors' memory as lists of byte views of at most ``round_bytes`` together."""
+    parts: list[Tensor] = []
+    room = round_bytes
     for tensor in tensors:
         left = tensor.reshape(-1).view(torch.uint8)
         while len(left):
             part, left = left[:room], left[room:]
-            piece.append(part)
+            parts.append(part)
             room -= len(part)
             if room == 0:
-                yield piece
-                piece, room = [], PIECE_BYTES
-    if piece:
-        yield piece
+                yield parts
+                parts, room = [], round_bytes
+    if parts:
+        yield parts
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

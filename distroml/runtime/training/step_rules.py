@@ -1,0 +1,64 @@
+"""The part of a strategy that ``Dist`` calls within a step. The defaults are those of ranks that each hold everything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from torch import Tensor, nn
+
+from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.sync import GradientSync
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.optimizer_watch import clip
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.spec import JobSpec
+
+
+class GradientExchange(Protocol):
+    """Runs backward passes and adds up their gradients, for one generation. ``GradientSync`` describes the members."""
+
+    waited_s: float
+    in_step: bool
+
+    @property
+    def carries_notes(self) -> bool: ...
+
+    def follow_the_model(self) -> None: ...
+
+    def backward(
+        self,
+        loss: Tensor | None,
+        place: int,
+        *,
+        silent: bool,
+        adding: bool,
+        last: bool,
+        notes: Tensor | None = None,
+    ) -> Tensor | None: ...
+
+    def close(self) -> None: ...
+
+
+class StepRules:
+    """What becomes of gradients between the backward pass and the optimizer."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        self.spec = spec
+
+    def exchange(
+        self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
+    ) -> GradientExchange | None:
+        """What adds up gradients in this generation; None: there is nothing to add."""
+        if shards.count == 1 and self.spec.hyperparameters.accumulate == 1:
+            return None
+        return GradientSync(trained, group, shards, self.spec.distributed.reduction, line)
+
+    def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
+        """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""
+        return clip(parameters, norm)
+
+    def commit(self, state: TrainState) -> None:
+        """The last act of ``dist.backward``: this rank has all that its update needs."""

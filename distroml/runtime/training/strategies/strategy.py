@@ -1,0 +1,165 @@
+"""``Strategy``: how the ranks of a job share its state and its work.
+
+A state is a **common part**, equal on all ranks, and **pieces**, each of which few ranks hold (``runtime.layout``). Tensors
+have the same names under all strategies, so recovery, checkpoints and digests need not know which one runs. A strategy lives
+as long as its process, which calls::
+
+    new_state()                                      once
+    join(seat)                                       in each generation, when the ranks have met
+        give, initial, region_of                     while they find out what to go on from; these change nothing
+        restore_state(state, common)                 if this rank's common part is another
+        take(state, pieces)                          if the layout has pieces; these two must not wait for other ranks
+        begin(run)
+        exchange(...)                                see ``StepRules``
+        refresh, take_step, after_step               each step
+        refresh, evaluate                            now and then
+        serialize_state, give                        for checkpoints and the digest
+    leave()                                          however the generation ends
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from distroml.runtime.checkpoint.regions import Region
+from distroml.runtime.layout.pieces import COMMON, Layout
+from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.group.device_group import DeviceGroup
+from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.pieces.vote import all_will_update, copy_of
+from distroml.runtime.training.run import Run
+from distroml.runtime.training.state.snapshot import model_of
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.state.weights_file import load_weights
+from distroml.runtime.training.step import take_step
+from distroml.runtime.training.step_notes import StepTotals
+from distroml.runtime.training.step_rules import StepRules
+
+STRATEGY_PREFIX = "strategy."
+"""Of the names of tensors that mean something to one strategy only; the others leave them out of what they read."""
+
+
+@dataclass(frozen=True)
+class Seat:
+    """One rank's place in one generation."""
+
+    group: RankGroup
+    shards: LogicalShards
+    layout: Layout
+    line: DeviceGroup | None = None
+    """Connects the ranks' GPUs, if they have some."""
+
+
+class Strategy(StepRules):
+    """Base of all strategies. By default there are no pieces, and everything is common."""
+
+    seat: Seat
+    """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
+
+    def __init__(self, adapter: FrameworkAdapter) -> None:
+        super().__init__(adapter.spec)
+        self.adapter = adapter
+        self.kept: dict[int, dict[int, StateBlob]] = {}
+        """Versions beside the present one that a recovery may use, by step and piece. Emptied before ``take``."""
+
+    # --- generations -------------------------------------------------------------------------------------------
+
+    def new_state(self) -> TrainState:
+        """A state that has completed no step."""
+        return self.adapter.new_state()
+
+    def outline(self, state: TrainState) -> dict[str, Tensor]:
+        """The whole tensors of a new state's model, named as in checkpoints, on the meta device."""
+        tensors = model_of(self.adapter.serialize_state(state))
+        return {name: tensor.to("meta") for name, tensor in tensors.items()}
+
+    def load_weights(self, state: TrainState, file: str) -> int:
+        """Make a file's weights those that a new state begins with, and count its tensors."""
+        return load_weights(state.model, file)
+
+    def join(self, seat: Seat) -> None:
+        """The ranks have met."""
+        self.seat = seat
+
+    def begin(self, run: Run) -> None:
+        """All of ``run`` is in place for this generation."""
+
+    def leave(self) -> None:
+        """The generation is over, maybe within a step or before ``join``. The pieces stay."""
+
+    # --- the state at rest -------------------------------------------------------------------------------------
+
+    def serialize_state(self, state: TrainState) -> StateBlob:
+        """The common part, of a new state too."""
+        return self.adapter.serialize_state(state)
+
+    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
+        """Take over a common part, which may be from a checkpoint of any strategy."""
+        return self.adapter.restore_state(state, blob)
+
+    def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
+        """What a piece, or ``COMMON``, has of a checkpoint's tensor; None: nothing."""
+        is_common = piece == COMMON and not name.startswith(STRATEGY_PREFIX)
+        return Region.whole(shape) if is_common else None
+
+    def initial(self, state: TrainState, piece: int) -> StateBlob:
+        """A piece of a new state."""
+        return StateBlob({}, {})
+
+    def give(self, state: TrainState) -> dict[int, StateBlob]:
+        """The pieces that this rank has as of ``state.step``; their tensors are the live ones."""
+        return {}
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        """Hold these pieces from now on, and no others.
+
+        Their tensors may be kept without a copy; some are those that ``give`` returned. What is missing, such as an
+        optimizer's state or tensors with ``STRATEGY_PREFIX``, begins anew.
+        """
+
+    def owned(self, state: TrainState) -> list[StateBlob]:
+        """The pieces that this rank saves."""
+        held = self.give(state)
+        return (
+            [held[one] for one in self.seat.layout.owned_by(self.seat.group.rank)] if held else []
+        )
+
+    # --- steps -------------------------------------------------------------------------------------------------
+
+    def refresh(self, state: TrainState) -> None:
+        """Derive from the pieces what the model computes with, unless it is current. May wait for other ranks."""
+
+    def take_step(
+        self,
+        state: TrainState,
+        dist: Dist,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None],
+    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+        """One step, whole or not at all; see ``step.take_step``."""
+        return take_step(self.adapter, state, dist, shards, flags, ready)
+
+    def vote(self, state: TrainState) -> None:
+        """For ``commit``, where the update changes pieces in place; see ``pieces.vote``."""
+        if not all_will_update(self.seat.group):
+            kept = self.kept.setdefault(state.step, {})
+            kept |= {piece: copy_of(blob) for piece, blob in self.give(state).items()}
+
+    def after_step(self, run: Run, *, lasting: bool) -> None:
+        """A step is complete. May wait for other ranks.
+
+        Args:
+            lasting: no recovery may go back behind it, since a checkpoint or the end of the generation follows.
+        """
+
+    def evaluate(self, state: TrainState, dist: Dist) -> Any:
+        """What the adapter's ``evaluate`` returns."""
+        return self.adapter.evaluate(state, dist)
