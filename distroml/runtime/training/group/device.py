@@ -173,14 +173,17 @@ class Stream:
 
     def finish(self, timeout_s: float) -> bool:
         """Wait for all queued work; False on timeout."""
-        if self._stream is None:
-            return True
-        end, ends_s = self._stream.record_event(), time.monotonic() + timeout_s
-        while not end.query():
-            if time.monotonic() >= ends_s:
-                return False
-            time.sleep(FINISH_POLL_S)
-        return True
+        return self._stream is None or has_finished(self._stream, timeout_s)
+
+
+def has_finished(stream: torch.cuda.Stream, timeout_s: float) -> bool:
+    """Wait for all work that is queued on ``stream``; False on timeout."""
+    end, ends_s = stream.record_event(), time.monotonic() + timeout_s
+    while not end.query():
+        if time.monotonic() >= ends_s:
+            return False
+        time.sleep(FINISH_POLL_S)
+    return True
 
 
 @cache

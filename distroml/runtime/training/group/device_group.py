@@ -1,8 +1,8 @@
-"""Connects the GPUs of one generation: NCCL, for gradients only.
+"""Connects the GPUs of one generation: NCCL, for tensors that are on them.
 
 Everything else (who stands where, notes of steps, states for ranks behind) goes through the
-``RankGroup`` and so through host memory; this group is opened and aborted with it. Collectives are
-put on the present CUDA stream and return at once.
+``RankGroup`` and so through host memory; this group is opened and aborted with it. The three collectives
+of gradients are put on the present CUDA stream and return at once; all others return when they are done.
 
 A collective whose partner died never ends by itself. ``ncclCommAbort`` makes it end, with garbage in its output:
 whoever waits for a stream asks the ``RankGroup`` afterwards whether it is whole, before anything that cannot be undone.
@@ -12,23 +12,38 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from datetime import timedelta
 
 import torch
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.runtime.training.group.collectives import Group, Messages, Request, Route
+from distroml.runtime.training.group.device import has_finished
 from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
 
 PREFIX = "nccl"
 """Prefix of its keys in the generation's store."""
 
 
-class DeviceGroup:
+@dataclass
+class _Request:
+    finish: Callable[[], None] | None
+
+    def wait(self) -> None:
+        if self.finish is not None:
+            self.finish()
+            self.finish = None
+
+
+class DeviceGroup(Group):
     """The exchange of device memory among the ranks of ``group``, of which there are at least two."""
 
     def __init__(self, group: RankGroup, device: torch.device) -> None:
         self._group, self._device = group, device
+        self.rank, self.world_size = group.rank, group.world_size
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.Lock()
         self._aborted = False
@@ -63,6 +78,7 @@ class DeviceGroup:
         self._group.check()
         if failure:
             raise self._group.break_off("connecting GPUs", str(failure[0])) from failure[0]
+        self._group.device_group = self
 
     def _build(self) -> None:
         handle = connect(self._group, self._device)
@@ -80,23 +96,82 @@ class DeviceGroup:
         if handle is not None:
             handle.abort()
 
+    def check(self) -> None:
+        self._group.check()
+
+    def waiting(self) -> AbstractContextManager[None]:
+        return self._group.waiting()
+
+    def on(self, device: torch.device) -> Group:
+        return self if device.type == self._device.type else self._group
+
+    # --- messages ----------------------------------------------------------------------------------------------
+
+    def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
+        self.check()
+        if not sends and not receives:
+            return _Request(None)
+        if not route.in_turn:
+            return self._through_the_host(sends, receives, route)
+        for values, rank in sends:
+            self._group.count_sent(rank, values.nbytes)
+        try:
+            for work in self._batch(sends, receives):
+                work.wait()
+        except RuntimeError as error:
+            raise self._group.break_off("a message", str(error)) from error
+        return _Request(self._finish)
+
+    def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work]:
+        """As one kernel: one after the other, two ranks that send to each other would wait for ever."""
+        line = self._line
+        coalesces = line._get_backend(self._device).supports_coalescing
+        if coalesces:
+            line._start_coalescing(self._device)
+        works = [line.recv([values], rank, 0) for values, rank in receives]
+        works += [line.send([values], rank, 0) for values, rank in sends]
+        return [line._end_coalescing(self._device)] if coalesces else works
+
+    def _finish(self) -> None:
+        if self._device.type == "cuda":
+            with self.waiting():
+                if not has_finished(torch.cuda.current_stream(), COLLECTIVE_TIMEOUT_S):
+                    raise self._group.break_off(
+                        "a message", f"no end within {COLLECTIVE_TIMEOUT_S:g} s"
+                    )
+        self.check()
+
+    def _through_the_host(self, sends: Messages, receives: Messages, route: Route) -> Request:
+        """NCCL knows no tags, and a message that waits for its other end holds up all behind it."""
+        staged = [(torch.empty_like(values, device="cpu"), rank) for values, rank in receives]
+        request = self._group.post([(values.cpu(), rank) for values, rank in sends], staged, route)
+
+        def finish() -> None:
+            request.wait()
+            for (target, _), (source, _) in zip(receives, staged, strict=True):
+                target.copy_(source)
+
+        return _Request(finish)
+
     # --- collectives -------------------------------------------------------------------------------------------
 
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
     ) -> None:
-        """See ``RankGroup.all_to_all``."""
+        self._group.count_parts(values, sent)
         self._put(
             "all_to_all", lambda: self._line.all_to_all_single(output, values, received, sent)
         )
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """See ``RankGroup.all_gather_into``; NCCL needs no copies."""
+        """NCCL needs no copies."""
+        self._group.count_parts(copies)
         own = copies.view(self._group.world_size, -1)[0]
         self._put("all_gather", lambda: self._line._allgather_base(output.view(-1), own))
 
     def all_reduce(self, values: Tensor) -> None:
-        """See ``RankGroup.all_reduce``."""
+        """Sum ``values`` in place, in NCCL's own order."""
+        self._group.count_ring(values)
         self._put("all_reduce", lambda: self._line.allreduce([values]))
 
     @property

@@ -62,6 +62,7 @@ class HostLine:
         turn, self._gathers = self._gathers % 2, self._gathers + 1
         self._sizes[group.rank][turn] = size_bytes
         self._slots[group.rank][turn][:size_bytes].copy_(copies.view(-1)[:size_bytes])
+        group.count_parts(copies)
         self._meet(pipes)
         if any(sizes[turn] != size_bytes for sizes in self._sizes):
             raise group.break_off("all_gather", "the ranks sent parts of different sizes")

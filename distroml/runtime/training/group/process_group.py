@@ -14,16 +14,17 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import torch
 import torch.distributed as c10d
 from torch import Tensor
-from torch.futures import Future
 
 from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.training.group.collectives import Group, Messages, Request, Route
+from distroml.runtime.training.group.pending import Operation, Pending, PendingMessages, Waiters
 from distroml.runtime.training.group.rendezvous import CollectiveBroken, RendezvousStore
 from distroml.runtime.training.group.sockets import open_sockets, shut_down
 
@@ -33,48 +34,7 @@ GLOO_THREADS = 2
 GROUP_NAME = "distroml"
 
 
-class Pending:
-    """A collective under way; ``wait`` returns its output."""
-
-    def __init__(self, group: RankGroup, operation: str, output: Tensor) -> None:
-        self._group, self._operation, self._output = group, operation, output
-        self._done: Future[None] | None = None
-        self.error: str | None = None
-
-    def begin(self, work: c10d.Work) -> Pending:
-        """Watch ``work``: whichever comes first, its end or an abort, releases ``wait``."""
-        self._done = Future()
-        self._group.enter(self)
-        work.get_future().add_done_callback(self._on_end)
-        return self
-
-    def wait(self) -> Tensor:
-        """Raises ``CollectiveBroken`` where it failed or the group was aborted."""
-        if self._done is not None:
-            self._group.blocked_since_s = time.monotonic()
-            self._done.wait()
-            self._group.blocked_since_s = None
-            if self.error is not None:
-                raise self._group.break_off(self._operation, self.error)
-            self._group.check()
-        return self._output
-
-    def release(self, error: str | None) -> None:
-        """Let ``wait`` go on; only for the group, which sees to it that it is called once."""
-        self.error = error
-        assert self._done is not None
-        self._done.set_result(None)
-
-    def _on_end(self, ended: Future[object]) -> None:
-        try:
-            ended.value()
-        except Exception as error:
-            self._group.leave(self, str(error))
-        else:
-            self._group.leave(self, None)
-
-
-class RankGroup:
+class RankGroup(Group):
     """The ranks of one generation and the collectives among them.
 
     A world of one rank has no sockets and no threads; all collectives are then local.
@@ -94,14 +54,19 @@ class RankGroup:
         """What ended it: the first collective that failed, or the reason of the abort."""
         self.broken_at: float | None = None
         """Unix seconds."""
-        self.blocked_since_s: float | None = None
-        """Since when (monotonic) this rank waits for others, if it does."""
+        self.sent_to = [0] * world_size
+        """Bytes that this rank has handed to each other one, in whichever way; without the headers of protocols."""
+        self.device_group: Group | None = None
+        """The same ranks' GPUs, once they are connected."""
         self.on_abort: Callable[[str], None] = lambda reason: None
         """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
         self._host = host
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.RLock()
-        self._pending: set[Pending] = set()
+        self._pending: set[Operation] = set()
+        self._waiters = Waiters()
+        self._waits_s: list[float] = []
+        """When each wait began that is going on, in any thread."""
         self._companions: list[Callable[[], None]] = []
         """What is aborted with it."""
         self._before: frozenset[str] | None = None
@@ -179,6 +144,7 @@ class RankGroup:
                 return
             self.broken, self.broken_at = reason, host_time()
             self.store.abort()
+            self._waiters.close()
             self._built.set()
             pending, self._pending = self._pending, set()
             companions, self._companions = self._companions, []
@@ -193,15 +159,30 @@ class RankGroup:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Mark this rank as waiting for others, so that it is not blamed for a hang."""
-        self.blocked_since_s = time.monotonic()
+        since_s = time.monotonic()
+        self._waits_s.append(since_s)
         try:
             yield
         finally:
-            self.blocked_since_s = None
+            self._waits_s.remove(since_s)
+
+    @property
+    def blocked_since_s(self) -> float | None:
+        """Since when (monotonic) this rank waits for others, if it does."""
+        return min(self._waits_s, default=None)
+
+    def on(self, device: torch.device) -> Group:
+        if device.type == "cpu" or self.world_size == 1:
+            return self
+        if self.device_group is None:
+            self.check()
+            raise RuntimeError(f"the ranks are not connected for tensors on {device}")
+        return self.device_group
 
     def close(self) -> None:
         """Give the group up. Its destructor may block for long, so it is left to a thread."""
         self.abort(f"generation {self.generation} was left")
+        self.device_group = None
         handle, self._handle = self._handle, None
         if handle is not None:
             _bury(handle)
@@ -211,9 +192,33 @@ class RankGroup:
         self.abort(f"{operation} of generation {self.generation} failed: {error}")
         return CollectiveBroken(self.broken)
 
+    # --- bytes sent --------------------------------------------------------------------------------------------
+
+    @property
+    def bytes_sent(self) -> int:
+        """By this rank in this generation."""
+        return sum(self.sent_to)
+
+    def count_sent(self, rank: int, size_bytes: int) -> None:
+        if rank != self.rank:
+            with self._lock:
+                self.sent_to[rank] += size_bytes
+
+    def count_parts(self, values: Tensor, sizes: Sequence[int] | None = None) -> None:
+        """Count that each rank gets a part of ``values``: so many elements, or equal parts."""
+        element_bytes = values.element_size()
+        sizes = sizes or [values.numel() // self.world_size] * self.world_size
+        for rank, size in enumerate(sizes):
+            self.count_sent(rank, size * element_bytes)
+
+    def count_ring(self, values: Tensor) -> None:
+        """Count a backend's own all-reduce, as what a ring sends."""
+        size = self.world_size
+        self.count_sent((self.rank + 1) % size, 2 * values.nbytes * (size - 1) // size)
+
     # --- collectives under way (see Pending) -------------------------------------------------------------------
 
-    def enter(self, pending: Pending) -> None:
+    def enter(self, pending: Operation) -> None:
         """A collective begins; on an aborted group it is over at once."""
         with self._lock:
             if self.broken is None:
@@ -221,7 +226,7 @@ class RankGroup:
                 return
         pending.release(self.broken)
 
-    def leave(self, pending: Pending, error: str | None) -> None:
+    def leave(self, pending: Operation, error: str | None) -> None:
         """A collective ended by itself; called in Gloo's thread."""
         with self._lock:
             if pending not in self._pending:
@@ -247,6 +252,19 @@ class RankGroup:
 
     # --- collectives -------------------------------------------------------------------------------------------
 
+    def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
+        self.check()
+        works: list[c10d.Work] = []
+        try:
+            for values, rank in receives:
+                works.append(self._group.recv([values], rank, route.number))
+            for values, rank in sends:
+                works.append(self._group.send([values], rank, route.number))
+                self.count_sent(rank, values.nbytes)
+        except RuntimeError as error:
+            raise self.break_off("a message", str(error)) from error
+        return PendingMessages(self, works, self._waiters)
+
     def all_gather_async(self, values: Tensor) -> Pending:
         """Start gathering ``values`` (contiguous, same shape and dtype on each rank) into [world_size, *shape]."""
         if self.world_size == 1:
@@ -261,31 +279,26 @@ class RankGroup:
         return self.all_gather_async(values).wait()
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """Fill ``output`` with what each rank has, one after the other in rank order.
-
-        Gloo's own all_gather goes round a ring, one hop after the other, through memory that is new each time; sending
-        each rank a copy needs one hop. Both tensors are contiguous.
-
-        Args:
-            copies: what this rank has, once for each rank, as many elements as ``output``.
-        """
+        """Gloo's own all_gather goes round a ring, one hop after the other, through memory that is new each time; sending
+        each rank a copy needs one hop."""
         self._exchange("all_gather", output, copies).wait()
 
     def broadcast(self, values: Tensor, source: int) -> None:
         """Overwrite ``values`` (contiguous) on each rank with those of rank ``source``."""
         if self.world_size > 1:
+            if source == self.rank:
+                self.count_parts(values, [values.numel()] * self.world_size)
             self._start("broadcast", values, lambda: self._group.broadcast(values, source)).wait()
 
     def all_reduce(self, values: Tensor) -> None:
         """Sum ``values`` in place, in Gloo's own order."""
         if self.world_size > 1:
+            self.count_ring(values)
             self._start("all_reduce", values, lambda: self._group.allreduce([values])).wait()
 
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
     ) -> None:
-        """Exchange consecutive parts of the 1-d ``values``: ``sent[i]`` elements go to rank i, ``received[i]``
-        come from it; ``output`` holds what came, in rank order."""
         self._exchange("all_to_all", output, values, received, sent).wait()
 
     def _exchange(
@@ -298,15 +311,16 @@ class RankGroup:
     ) -> Pending:
         """Start sending a part of ``values`` to each rank; without sizes all parts are equal."""
         into, out = output.view(-1), values.view(-1)
+        if self.world_size == 1:
+            self.check()
+            into.copy_(out)
+            return Pending(self, operation, output)
+        self.count_parts(values, sent)
         return self._start(
             operation,
             output,
             lambda: self._group.all_to_all_single(into, out, received or [], sent or []),
         )
-
-    def barrier(self) -> None:
-        """Return when each rank has come here."""
-        self.all_gather(torch.zeros(1))
 
 
 _graves: queue.SimpleQueue[object] = queue.SimpleQueue()
