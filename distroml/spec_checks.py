@@ -101,21 +101,21 @@ def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
     check_script(spec)
     check_tracking(spec.tracking)
-    if spec.script is not None:
-        _check_store(spec)
-        _check_workers(spec)
-        return
     for path, (available, planned) in _CHOICES.items():
         if spec.entrypoint is not None and path in ("model", "dataset"):
             continue
         if (value := _value_at(spec, path)) is not None:
             _check_choice(path, value, available, planned)
+    check_strategy(spec)
+    if spec.script is not None:
+        _check_store(spec)
+        _check_workers(spec)
+        return
     if spec.resources.gpus_per_worker:
         raise NotBuilt(
             "resources.gpus_per_worker must be 0; for a GPU per worker set distributed.backend to nccl.",
             field="resources.gpus_per_worker",
         )
-    check_strategy(spec)
     _check_store(spec)
     _check_batch(spec)
     _check_finite("model_options", spec.model_options)

@@ -25,7 +25,7 @@ _TOLD: Final = re.compile(
 _FOR_SCRIPTS: Final = frozenset({"script", "on_restart", "standby", "keep", "environment"})
 _FOR_ALL: Final = frozenset(
     {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority", "preemptible"}
-    | {"project", "tags", "notes", "group", "params", "webhook", "tracking"}
+    | {"project", "tags", "notes", "group", "params", "webhook", "tracking", "compression"}
 )
 _PARTS: Final = frozenset(
     {
@@ -34,6 +34,8 @@ _PARTS: Final = frozenset(
         "resources.nodes",
         "resources.memory_bytes",
         "resources.cpus",
+        "distributed.strategy",
+        "distributed.copies",
         "checkpointing.store",
         "checkpointing.replicas",
     }

@@ -40,7 +40,9 @@ MESH_AXES: Final[dict[str, tuple[str, ...]]] = {
     "hybrid": ("replica", "shard", "pipeline", "tensor"),
 }
 """The axes along which the mesh of a strategy may extend."""
-SCHEDULES: Final = ("1f1b", "gpipe")
+FOR_SCRIPTS: Final = ("data_parallel", "zero")
+"""The strategies that ``distroml.elastic`` has."""
+SCHEDULES: Final = ("1f1b", "gpipe", "interleaved", "zero_bubble")
 
 METHODS: Final[dict[str, tuple[str, ...]]] = {
     "bf16": (),
@@ -202,6 +204,12 @@ def check_strategy(spec: JobSpec) -> None:
         InvalidSpec: names the first field that is wrong.
     """
     distributed, workers = spec.distributed, spec.resources.workers
+    if spec.script is not None and distributed.kind not in FOR_SCRIPTS:
+        raise InvalidSpec(
+            f"distributed.strategy '{distributed.strategy}' is for adapters; a script that calls distroml.elastic can "
+            f"use: {', '.join(FOR_SCRIPTS)}.",
+            field="distributed.strategy",
+        )
     _check_compression(spec)
     also = ("copies",) if spec.compression.has_error_feedback else ()
     _check_read("distributed", distributed, distributed.kind, STRATEGIES, also)

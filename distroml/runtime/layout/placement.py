@@ -16,7 +16,9 @@ MAX_CACHED_LAYOUTS: Final = 1024
 
 
 def has_pieces(spec: JobSpec) -> bool:
-    """Whether there is state that not every rank has."""
+    """Whether there is state that not every rank has. What a script holds is its own matter."""
+    if spec.script is not None:
+        return False
     return spec.distributed.kind != "data_parallel" or spec.compression.has_error_feedback
 
 
@@ -34,6 +36,11 @@ def layout_of(spec: JobSpec, nodes: Sequence[str]) -> Layout:
     if not 1 <= len(nodes) <= workers:
         raise ValueError(f"a job of {workers} workers cannot have {len(nodes)} ranks")
     return _layout(_positions(spec), workers, tuple(nodes), spec.distributed.copies)
+
+
+def layout_of_shards(count: int, nodes: Sequence[str], copies: int) -> Layout:
+    """The same without a specification, for one piece with each of ``count`` logical shards."""
+    return _layout(tuple((shard,) for shard in range(count)), count, tuple(nodes), copies)
 
 
 def _positions(spec: JobSpec) -> tuple[Sequence[int], ...]:

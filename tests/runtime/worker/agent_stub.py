@@ -79,6 +79,8 @@ class StubWorker:
     metrics: list[MetricRecord] = field(default_factory=list)
     keys: dict[str, bytes] = field(default_factory=dict)
     shards: list[ShardFact] = field(default_factory=list)
+    shards_in: dict[int, dict[int, ShardFact]] = field(default_factory=dict)
+    """By generation and step."""
     abandoned: list[ShardAbandoned] = field(default_factory=list)
     failure: WorkerFailure | None = None
     outcome: WorkerOutcome | None = None
@@ -461,6 +463,7 @@ class AgentStub:
             worker.parked.append(message)
         elif isinstance(message, ShardDurable):
             worker.shards.append(message.shard)
+            worker.shards_in.setdefault(message.generation, {})[message.shard.step] = message.shard
         elif isinstance(message, ShardAbandoned):
             worker.abandoned.append(message)
         elif isinstance(message, Failed):
