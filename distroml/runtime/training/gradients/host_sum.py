@@ -75,6 +75,8 @@ class HostSum:
         for first in range(begin, end, BLOCK_ELEMENTS):
             last = min(end, first + BLOCK_ELEMENTS)
             add_up([row[first:last] for row in self._rows], own[first - begin : last - begin])
+        read = [len(self._own) * (last - first) + end - begin for first, last in self._spans]
+        self._group.count_parts(own, read)
         self._line.barrier()
         for (first, last), total in zip(self._spans, self._sums, strict=True):
             bucket.rows[0, first:last].copy_(total[: last - first])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -32,6 +32,8 @@ class Exchanges:
         self._group, self.shards = group, shards
         self.rank, self.world_size = group.rank, group.world_size
         self._meetings = meetings
+        self.before_exchange: Callable[[], None] = lambda: None
+        """For a strategy that owes other ranks something before this one may wait for them."""
         self._met = 0
         """Barriers that this rank has passed in this generation."""
 
@@ -114,6 +116,7 @@ class Exchanges:
 
     def _may_exchange(self, call: str) -> None:
         """Reject exchanges that would be correct only as long as no rank fails."""
+        self.before_exchange()
         if not self._in_step:
             return
         if self.is_concluded:

@@ -27,6 +27,7 @@ from distroml.runtime.training.group.collectives import Group, Messages, Request
 from distroml.runtime.training.group.pending import Operation, Pending, PendingMessages, Waiters
 from distroml.runtime.training.group.rendezvous import CollectiveBroken, RendezvousStore
 from distroml.runtime.training.group.sockets import open_sockets, shut_down
+from distroml.runtime.training.group.traffic import Traffic
 
 COLLECTIVE_TIMEOUT_S = 600.0
 """A backstop only: agents end a generation much earlier when a rank is gone or makes no progress."""
@@ -54,6 +55,7 @@ class RankGroup(Group):
         """What ended it: the first collective that failed, or the reason of the abort."""
         self.broken_at: float | None = None
         """Unix seconds."""
+        self.traffic = Traffic()
         self.sent_to = [0] * world_size
         """Bytes that this rank has handed to each other one, in whichever way; without the headers of protocols."""
         self.device_group: Group | None = None
@@ -197,10 +199,11 @@ class RankGroup(Group):
     @property
     def bytes_sent(self) -> int:
         """By this rank in this generation."""
-        return sum(self.sent_to)
+        return self.traffic.sent_bytes
 
     def count_sent(self, rank: int, size_bytes: int) -> None:
         if rank != self.rank:
+            self.traffic.add(size_bytes)
             with self._lock:
                 self.sent_to[rank] += size_bytes
 
