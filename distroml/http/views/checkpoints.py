@@ -6,13 +6,14 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Annotated
 
-from msgspec import Meta, Struct, structs
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from distroml.http.services import Series
 from distroml.http.views.jobs import Timestamp, not_finite, timestamp
 from distroml.model import Checkpoint, Job, JobStatus
 from distroml.reports import DataCursor
 from distroml.runtime.checkpoint.manifest import Manifest
+from distroml.runtime.checkpoint.regions import Region
 
 
 class CheckpointView(Struct, frozen=True, kw_only=True):
@@ -79,7 +80,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
 
 
 class TensorView(Struct, frozen=True, kw_only=True):
-    """One tensor and where its bytes are."""
+    """One tensor, or a region of one, and where its bytes are."""
 
     name: str
     dtype: str
@@ -91,6 +92,9 @@ class TensorView(Struct, frozen=True, kw_only=True):
     length: int
     codec: Annotated[str, Meta(description="none or zstd")]
     blake3: Annotated[list[str], Meta(description="of each piece of 16 MiB, as stored")]
+    region: Annotated[Region, Meta(description="only of a part of a larger tensor")] | UnsetType = (
+        UNSET
+    )
 
 
 class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
@@ -218,6 +222,7 @@ def checkpoint_detail(
                 length=tensor.length,
                 codec=tensor.codec,
                 blake3=list(tensor.blake3),
+                region=(manifest.regions or {}).get(tensor.name, UNSET),
             )
             for tensor in manifest.tensors
         ],

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from distroml.runtime.checkpoint.codec import compress
 from distroml.runtime.checkpoint.shard_file import (
     ITEM_BYTES,
+    SHARDED_FORMAT,
     BytesEntry,
     Codec,
     Packed,
@@ -88,6 +89,8 @@ class Assembly:
         self._threads = threads
         self._references: list[TensorRecord] = []
         self._drafts = [_draft(tensor) for tensor in tensors]
+        if base is None and codec != "none" and note.format == SHARDED_FORMAT:
+            base = {}  # for the hashes of the content, by which the commit compares what several shards have
         if base is not None:
             self._refer(base)
         if codec != "none":

@@ -20,6 +20,7 @@ from distroml.runtime.checkpoint.concurrently import for_each
 from distroml.runtime.checkpoint.manifest import (
     LATEST_FILE,
     MANIFEST_FILE,
+    MAX_MANIFEST_BYTES,
     METRICS_VALUE,
     Manifest,
     checkpoint_directory,
@@ -82,6 +83,11 @@ def write_manifest(
     if (manifest.job_id, manifest.run_id) != (job_id, run_id):
         raise UnfitShards(f"The shards in {directory} belong to run {manifest.run_id}.")
     data = encode_manifest(manifest)
+    if len(data) > MAX_MANIFEST_BYTES:  # nobody could restore it
+        raise UnfitShards(
+            f"The manifest of the {len(manifest.tensors)} tensors and regions in {directory} would have {len(data)} "
+            f"bytes, the limit is {MAX_MANIFEST_BYTES}; cut the model into fewer pieces."
+        )
     file = _put(store, directory, generation, data, scattered=scattered)
     return msgspec.structs.replace(
         record_of(manifest, directory, file, data, metric=best_metric),

@@ -12,13 +12,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from distroml.errors import UNDECODABLE, StoreError
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.shard_file import (
+    FORMAT,
     SHARD_FILE,
+    SHARDED_FORMAT,
     Reference,
     Sha256,
     ShardFile,
@@ -30,13 +33,15 @@ from distroml.runtime.checkpoint.shard_file import (
     check_format,
     check_place,
 )
+from distroml.runtime.checkpoint.whole_tensors import WholeTensor, check_regions, join_regions
 
-FORMAT = 3
 MANIFEST_FILE = "manifest.json"
 LATEST_FILE = "LATEST"
 MAX_MANIFEST_BYTES = 256 * 1024 * 1024
 OPTIMIZER_PREFIX = "optimizer."
 MODEL_PREFIX = "model."
+STRATEGY_PREFIX = "strategy."
+"""Name prefix of tensors that only the strategy which saved them needs, such as error feedback."""
 VALUES_PREFIX = "values/"
 """Name prefix of tensors nested inside values, such as a tensor in a user's list."""
 METRICS_VALUE = "metrics"
@@ -85,6 +90,13 @@ class Manifest(Struct, frozen=True, kw_only=True):
     shards: tuple[ShardRecord, ...]
     referred: tuple[ReferredRecord, ...] = ()
     tensors: tuple[TensorRecord, ...]
+    """As they are stored."""
+    regions: dict[str, Region] | UnsetType = UNSET
+    """Only in ``SHARDED_FORMAT``: those of the stored tensors that are parts of larger ones."""
+
+    def whole_tensors(self) -> list[WholeTensor]:
+        """The tensors of the state, however they are cut."""
+        return join_regions(self.tensors, self.regions or {})
 
     @property
     def files(self) -> tuple[ShardRecord, ...]:
@@ -192,15 +204,9 @@ def compose(
     ranks = [fact.rank for fact in shards]
     if ranks != list(range(first.world_size)):
         raise ValueError(f"ranks 0 to {first.world_size - 1} are needed, there are {ranks}")
-    tensors: dict[str, TensorRecord] = {}
     for fact in shards:
-        header = headers[fact.file]
-        _check_shard(fact, header, first)
-        own = [_record(place, fact.file) for place in header.tensors]
-        for record in (*own, *header.note.references):
-            if record.name in tensors:
-                raise ValueError(f"tensor '{record.name}' is in two shards")
-            tensors[record.name] = record
+        _check_shard(fact, headers[fact.file], first)
+    tensors, regions = _contents({fact.file: headers[fact.file] for fact in shards})
     used = sorted({record.file for record in tensors.values() if "/" in record.file})
     there = {
         file: {place.name: place for place in header.tensors}
@@ -211,6 +217,7 @@ def compose(
             place = there.get(record.file, {}).get(record.name)
             _check_reference(record, first, (referred or {}).get(record.file), place)
     return Manifest(
+        format=FORMAT if regions is UNSET else SHARDED_FORMAT,
         job_id=first.job_id,
         run_id=first.run_id,
         generation=generation,
@@ -243,7 +250,27 @@ def compose(
             for file, header in ((file, (referred or {})[file]) for file in used)
         ),
         tensors=tuple(tensors[name] for name in sorted(tensors)),
+        regions=regions,
     )
+
+
+def _contents(
+    headers: Mapping[str, ShardHeader],
+) -> tuple[dict[str, TensorRecord], dict[str, Region] | UnsetType]:
+    """Stored tensors and regions of all files. Of a tensor that several have alike, the first counts."""
+    sharded = [one.note for one in headers.values() if one.note.format == SHARDED_FORMAT]
+    tensors: dict[str, TensorRecord] = {}
+    for file, header in headers.items():
+        own = [_record(place, file) for place in header.tensors]
+        for record in (*own, *header.note.references):
+            first = tensors.setdefault(record.name, record)
+            if first is not record and not sharded:
+                raise ValueError(f"tensor '{record.name}' is in two shards")
+            if first.content != record.content:
+                raise ValueError(f"tensor '{record.name}' differs between {first.file} and {file}")
+    regions = {name: region for note in sharded for name, region in (note.regions or {}).items()}
+    check_regions(list(tensors.values()), regions)
+    return tensors, regions if sharded else UNSET
 
 
 def _record(place: TensorPlace, file: str) -> TensorRecord:
@@ -316,7 +343,8 @@ def decode_manifest(data: bytes) -> Manifest:
     """Read a manifest back and check that it is consistent in itself.
 
     Nothing in it is trusted until then. Afterwards a reader may safely allocate memory for its
-    tensors: they do not overlap, fit the stated file sizes, and lie in files inside the run.
+    tensors: they do not overlap, fit the stated file sizes, lie in files inside the run, and add
+    up to whole ones.
 
     Raises:
         UnknownFormat: another version wrote it.
@@ -325,7 +353,7 @@ def decode_manifest(data: bytes) -> Manifest:
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"it has {len(data)} bytes, the limit is {MAX_MANIFEST_BYTES}")
     try:
-        check_format(data, FORMAT, "format")
+        check_format(data, {FORMAT, SHARDED_FORMAT}, "format")
         manifest = _decoder.decode(data)
     except UnknownFormat:
         raise
@@ -343,6 +371,9 @@ def decode_manifest(data: bytes) -> Manifest:
         seen.add(tensor.name)
         check_place(tensor)
     _check_layout(manifest.tensors, files)
+    if (manifest.regions is UNSET) == (manifest.format == SHARDED_FORMAT):
+        raise ValueError(f"regions are listed in format {SHARDED_FORMAT}, and only there")
+    check_regions(manifest.tensors, manifest.regions or {})
     return manifest
 
 

@@ -2,7 +2,7 @@
 
 The weights have the names that the model gives them; with ``everything``, the optimizer's tensors
 are added under ``optimizer.``. Tensors are put at their places as the reader verifies them, in
-whatever order they come.
+whatever order they come, and regions are joined there.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.manifest import (
     MODEL_PREFIX,
     OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
     VALUES_PREFIX,
     Manifest,
 )
@@ -26,10 +27,11 @@ from distroml.runtime.checkpoint.shard_file import (
     ALIGNMENT,
     ITEM_BYTES,
     LENGTH,
-    TensorRecord,
+    SHARDED_FORMAT,
     size_of,
 )
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore
+from distroml.runtime.checkpoint.whole_tensors import WholeTensor
 
 
 def write_plain(
@@ -43,8 +45,8 @@ def write_plain(
     """Write the file and return its size in bytes.
 
     Args:
-        everything: the optimizer's tensors too, and those that are inside of values.
-        checkpoint_time: called between tensors; what it raises ends the work.
+        everything: the optimizer's and the strategy's tensors too, and those that are inside of values.
+        checkpoint_time: called between writes; what it raises ends the work.
 
     Raises:
         CorruptCheckpoint: bytes are missing or differ from what was committed.
@@ -55,13 +57,25 @@ def write_plain(
     manifest = read_manifest(store, checkpoint)
     chosen = plain_names(manifest, everything=everything)
     header, places = layout(manifest, chosen)
+    wanted = {
+        record.name: (len(header) + places[whole.name], region)
+        for whole in manifest.whole_tensors()
+        if whole.name in places
+        for record, region in whole.parts
+    }
     with target.open("xb") as file:
         file.write(header)
         file.flush()
         for tensor in read_tensors(store, checkpoint, manifest):
             checkpoint_time()
-            if tensor.name in places:
-                _write_at(file.fileno(), tensor.data, len(header) + places[tensor.name])
+            if tensor.name not in wanted:
+                continue
+            offset, region = wanted[tensor.name]
+            data, item_bytes = tensor.data, ITEM_BYTES[tensor.dtype]
+            for begin, length in region.runs():
+                checkpoint_time()
+                _write_at(file.fileno(), data[: length * item_bytes], offset + begin * item_bytes)
+                data = data[length * item_bytes :]
         return file.seek(0, os.SEEK_END)
 
 
@@ -71,11 +85,14 @@ def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
     Raises:
         Conflict: two would be the same.
     """
+    optional: tuple[str, ...] = (OPTIMIZER_PREFIX, VALUES_PREFIX)
+    if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
+        optional += (STRATEGY_PREFIX,)
     names = {}
-    for tensor in manifest.tensors:
+    for tensor in manifest.whole_tensors():
         if tensor.name.startswith(MODEL_PREFIX):
             names[tensor.name] = tensor.name.removeprefix(MODEL_PREFIX)
-        elif everything or not tensor.name.startswith((OPTIMIZER_PREFIX, VALUES_PREFIX)):
+        elif everything or not tensor.name.startswith(optional):
             names[tensor.name] = tensor.name
     if len(set(names.values())) != len(names):
         raise Conflict(
@@ -91,7 +108,7 @@ def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, 
     Larger element types come first, so that each tensor lies at a multiple of its element size.
     """
 
-    def order(tensor: TensorRecord) -> tuple[int, str]:
+    def order(tensor: WholeTensor) -> tuple[int, str]:
         return -ITEM_BYTES[tensor.dtype], names[tensor.name]
 
     places: dict[str, int] = {}
@@ -104,7 +121,7 @@ def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, 
         }
     }
     at = 0
-    for tensor in sorted((t for t in manifest.tensors if t.name in names), key=order):
+    for tensor in sorted((t for t in manifest.whole_tensors() if t.name in names), key=order):
         end = at + size_of(tensor.dtype, tensor.shape)
         entries[names[tensor.name]] = {
             "dtype": tensor.dtype,

@@ -91,7 +91,7 @@ def decode_committed(checkpoint: Checkpoint, path: str, data: bytes) -> Manifest
 def read_into(
     store: CheckpointStore, checkpoint: Checkpoint, manifest: Manifest, targets: Targets
 ) -> None:
-    """Fill ``targets`` with the bytes of the tensors that they name, and verify all of those.
+    """Fill ``targets`` with the bytes of the stored tensors that they name, and verify all of those.
 
     Args:
         targets: writable memory of exactly each tensor's size. Its content is valid only if nothing
@@ -109,7 +109,7 @@ def read_into(
 def read_tensors(
     store: CheckpointStore, checkpoint: Checkpoint, manifest: Manifest
 ) -> Iterator[TensorBytes]:
-    """All tensors in the order of their files, each verified before it is handed out.
+    """All stored tensors in the order of their files, each verified before it is handed out.
 
     Each has its own memory, which the caller may keep; about ``WINDOW_BYTES`` are read ahead.
 
@@ -129,9 +129,11 @@ def read_tensors(
     yield from _read_window(store, checkpoint, window)
 
 
-def allocate_for(tensor: TensorRecord) -> memoryview:
-    """Memory for the bytes of a tensor."""
-    return allocate(size_of(tensor.dtype, tensor.shape))
+def read_tensor(
+    store: CheckpointStore, checkpoint: Checkpoint, tensor: TensorRecord
+) -> TensorBytes:
+    """One stored tensor, verified, in memory of its own. Raises as ``read_into``."""
+    return next(_read_window(store, checkpoint, [tensor]))
 
 
 def spans(tensors: Iterable[TensorRecord]) -> list[Span]:
@@ -185,7 +187,7 @@ def _check_file(store: CheckpointStore, checkpoint: Checkpoint, file: ShardRecor
 def _read_window(
     store: CheckpointStore, checkpoint: Checkpoint, window: Sequence[TensorRecord]
 ) -> Iterator[TensorBytes]:
-    targets = {tensor.name: allocate_for(tensor) for tensor in window}
+    targets = {tensor.name: allocate(size_of(tensor.dtype, tensor.shape)) for tensor in window}
     for_each(partial(_read_span, store, checkpoint, targets), spans(window))
     for tensor in window:
         yield TensorBytes(tensor.name, tensor.dtype, tensor.shape, targets[tensor.name])

@@ -21,12 +21,16 @@ from math import prod
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from distroml.errors import UNDECODABLE
 from distroml.reports import DataCursor
+from distroml.runtime.checkpoint.regions import Region
 
 FORMAT = 3
+"""Of shards and manifests of a state that each rank has whole."""
+SHARDED_FORMAT = 4
+"""Of a state that is spread over the ranks: it has regions of tensors, and several shards may have the same tensor."""
 METADATA_KEY = "distroml"
 LENGTH = struct.Struct("<Q")
 ALIGNMENT = 64
@@ -135,7 +139,7 @@ class TensorPlace(Struct, frozen=True, kw_only=True):
     frames: tuple[Size, ...] = ()
     """Only if compressed: bytes of each piece in the file."""
     content_blake3: tuple[Blake3, ...] = ()
-    """Only if compressed and checkpoints are deltas: BLAKE3 of each piece of the tensor itself."""
+    """Only if compressed, in deltas and in ``SHARDED_FORMAT``: BLAKE3 of each piece of the tensor itself."""
 
     @property
     def content(self) -> tuple[str, str, tuple[int, ...], tuple[str, ...]]:
@@ -219,6 +223,8 @@ class ShardNote(Struct, frozen=True, kw_only=True):
     """This rank's unchanged tensors, each with the earlier file that holds it."""
     values: dict[str, Any] | None = None
     """JSON-able state; in rank 0's shard only."""
+    regions: dict[str, Region] | UnsetType = UNSET
+    """Only in ``SHARDED_FORMAT``: those of its tensors and references that are parts of larger ones."""
 
 
 class ShardHeader(Struct, frozen=True):
@@ -290,7 +296,7 @@ def parse_safetensors_header(data: bytes) -> ShardHeader:
         raw = _header_decoder.decode(data[LENGTH.size : size])
         metadata = _metadata_decoder.decode(raw.pop("__metadata__", b"{}"))
         told = metadata.get(METADATA_KEY, "")
-        check_format(told.encode(), FORMAT, "shard format")
+        check_format(told.encode(), {FORMAT, SHARDED_FORMAT}, "shard format")
         note = _note_decoder.decode(told)
         entries = {name: _entry_decoder.decode(value) for name, value in raw.items()}
     except UNDECODABLE as error:
@@ -348,7 +354,7 @@ _entry_decoder = msgspec.json.Decoder(_Entry)
 _format_decoder = msgspec.json.Decoder(_Format)
 
 
-def check_format(data: bytes, expected: int, what: str) -> None:
+def check_format(data: bytes, known: set[int], what: str) -> None:
     """Check a JSON object's ``format`` field before trusting anything else in it.
 
     Raises:
@@ -357,5 +363,6 @@ def check_format(data: bytes, expected: int, what: str) -> None:
         RecursionError: it is nested too deeply.
     """
     told = _format_decoder.decode(data).format
-    if told != expected:
+    if told not in known:
+        expected = " and ".join(map(str, sorted(known)))
         raise UnknownFormat(f"{what} {told} is not known; this version reads {expected}")

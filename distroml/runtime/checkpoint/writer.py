@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from distroml.errors import StoreError
 from distroml.reports import DataCursor, ShardFact
@@ -21,8 +21,15 @@ from distroml.runtime.checkpoint.assembly import Assembly, Base
 from distroml.runtime.checkpoint.host_memory import allocate, touch
 from distroml.runtime.checkpoint.manifest import checkpoint_directory, file_names
 from distroml.runtime.checkpoint.priority import give_way
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.shard_check import is_shard
-from distroml.runtime.checkpoint.shard_file import Codec, ShardNote, TensorBytes
+from distroml.runtime.checkpoint.shard_file import (
+    FORMAT,
+    SHARDED_FORMAT,
+    Codec,
+    ShardNote,
+    TensorBytes,
+)
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore, StagingStore, exists
 
 MAX_ATTEMPTS = 5
@@ -122,13 +129,29 @@ class ShardWriter:
         cursor: DataCursor,
         tensors: Sequence[TensorBytes],
         values: dict[str, Any] | None,
+        regions: dict[str, Region] | None = None,
     ) -> None:
-        """Start writing the shard of ``step``; ``tensors`` lie in the buffer and are the writer's until it is durable."""
+        """Start writing the shard of ``step``; ``tensors`` lie in the buffer and are the writer's until it is durable.
+
+        Args:
+            regions: those of ``tensors`` that are parts of larger ones; None: each rank has the whole state.
+        """
+        note = ShardNote(
+            format=FORMAT if regions is None else SHARDED_FORMAT,
+            job_id=identity.job_id,
+            run_id=identity.run_id,
+            step=step,
+            cursor=cursor,
+            rank=identity.rank,
+            world_size=identity.world_size,
+            strategy=identity.strategy,
+            backend=identity.backend,
+            digests={},
+            values=values,
+            regions=UNSET if regions is None else regions,
+        )
         self._thread = threading.Thread(
-            target=self._run,
-            args=(identity, step, cursor, tensors, values),
-            name="shard-write",
-            daemon=True,
+            target=self._run, args=(identity, note, tensors), name="shard-write", daemon=True
         )
         self._thread.start()
 
@@ -137,26 +160,8 @@ class ShardWriter:
         if self._thread is not None:
             self._thread.join()
 
-    def _run(
-        self,
-        me: ShardIdentity,
-        step: int,
-        cursor: DataCursor,
-        tensors: Sequence[TensorBytes],
-        values: dict[str, Any] | None,
-    ) -> None:
-        note = ShardNote(
-            job_id=me.job_id,
-            run_id=me.run_id,
-            step=step,
-            cursor=cursor,
-            rank=me.rank,
-            world_size=me.world_size,
-            strategy=me.strategy,
-            backend=me.backend,
-            digests={},
-            values=values,
-        )
+    def _run(self, me: ShardIdentity, note: ShardNote, tensors: Sequence[TensorBytes]) -> None:
+        step, cursor = note.step, note.cursor
         try:
             base = self._base(me, step) if self._base else None
             with _threads(sum(tensor.size_bytes for tensor in tensors)) as threads:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
+import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Base
+from distroml.runtime.checkpoint.host_memory import allocate
 from distroml.runtime.checkpoint.manifest import (
     MODEL_PREFIX,
     VALUES_PREFIX,
@@ -20,17 +22,26 @@ from distroml.runtime.checkpoint.manifest import (
     checkpoints_directory,
     partition,
 )
-from distroml.runtime.checkpoint.reader import allocate_for, read_into, read_manifest
-from distroml.runtime.checkpoint.shard_file import TensorBytes
+from distroml.runtime.checkpoint.reader import read_into, read_manifest, read_tensor
+from distroml.runtime.checkpoint.regions import Region
+from distroml.runtime.checkpoint.shard_file import TensorBytes, TensorRecord, size_of
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore
 from distroml.runtime.checkpoint.stores.opening import LOCAL
+from distroml.runtime.checkpoint.whole_tensors import WholeTensor
 from distroml.runtime.checkpoint.writer import ShardIdentity, ShardWriter
 from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join, ShardAbandoned, ShardDurable, WorkerPlan
 from distroml.runtime.training.state.at_rest import from_store, to_store, with_model
 from distroml.runtime.training.state.module_names import fitted
-from distroml.runtime.training.state.tensor_bytes import as_tensor, buffer_bytes, copy_into
+from distroml.runtime.training.state.stored_pieces import stored_pieces
+from distroml.runtime.training.state.tensor_bytes import (
+    as_tensor,
+    buffer_bytes,
+    copy_into,
+    dtype_of,
+    tensor_view,
+)
 from distroml.runtime.training.state.train_state import StateBlob
 
 MAX_TOLD = 5
@@ -38,7 +49,10 @@ MAX_TOLD = 5
 
 
 class Checkpointer:
-    """Cuts the state over the ranks by bytes and saves this rank's share in the background.
+    """Saves this rank's share of the state in the background.
+
+    ``blob`` is what all ranks have, and is divided among them by bytes. ``pieces`` are those that this rank owns; only their
+    tensors are saved.
 
     It lives as long as the process, as its memory does; ``join`` gives it its rank in each generation.
     """
@@ -93,7 +107,7 @@ class Checkpointer:
         """Whether a shard is being written."""
         return self._writer.busy
 
-    def make_room(self, blob: StateBlob) -> None:
+    def make_room(self, blob: StateBlob, pieces: Sequence[StateBlob] = ()) -> None:
         """Preallocate the buffer for this rank's share before the first checkpoint is due.
 
         Raises:
@@ -102,9 +116,16 @@ class Checkpointer:
         me = self._identity
         assert me is not None
         to_store(blob)
-        self._writer.make_room(buffer_bytes(share_of(blob, me.rank, me.world_size)))
+        self._writer.make_room(buffer_bytes(_shard_of(me, blob, pieces).tensors))
 
-    def save(self, blob: StateBlob, step: int, cursor: DataCursor, save_request: int = 0) -> None:
+    def save(
+        self,
+        blob: StateBlob,
+        step: int,
+        cursor: DataCursor,
+        save_request: int = 0,
+        pieces: Sequence[StateBlob] = (),
+    ) -> None:
         """Copy this rank's share and write it in the background.
 
         ``save_request`` is the newest request for a checkpoint that the ranks have agreed on.
@@ -120,9 +141,10 @@ class Checkpointer:
             return
         self._newest = self._begun_step = step
         self._told_late, self._save_request = False, save_request
-        tensors = share_of(blob, me.rank, me.world_size)
-        copies = copy_into(self._writer.buffer(buffer_bytes(tensors)), tensors)
-        self._writer.write(me, step, cursor, copies, _frozen(blob) if me.rank == 0 else None)
+        shard = _shard_of(me, blob, pieces)
+        copies = copy_into(self._writer.buffer(buffer_bytes(shard.tensors)), shard.tensors)
+        values = _frozen(blob) if me.rank == 0 else None
+        self._writer.write(me, step, cursor, copies, values, shard.regions if pieces else None)
 
     def leave_out(self, step: int) -> None:
         """Report that this step is not saved because this rank is still writing; once per slow
@@ -138,12 +160,17 @@ class Checkpointer:
         self._abandoned(me, step, busy)
 
     def save_last(
-        self, blob: StateBlob, step: int, cursor: DataCursor, save_request: int = 0
+        self,
+        blob: StateBlob,
+        step: int,
+        cursor: DataCursor,
+        save_request: int = 0,
+        pieces: Sequence[StateBlob] = (),
     ) -> int | None:
         """Save like ``save`` and wait. Returns the step if this rank's shard of it is durable, else
         None."""
         self._writer.wait()
-        self.save(blob, step, cursor, save_request)
+        self.save(blob, step, cursor, save_request, pieces)
         self._writer.wait()
         assert self._identity is not None
         durable = self._writer.durable == (self._identity.generation, step)
@@ -174,7 +201,7 @@ class Checkpointer:
 
 
 def share_of(blob: StateBlob, rank: int, world_size: int) -> dict[str, Tensor]:
-    """The tensors that ``rank`` saves, those with the largest elements first: so each is aligned in its file.
+    """The tensors that ``rank`` saves of those that all ranks have, in the order of its file.
 
     Tensors that are inside of values are rank 0's, as the values are: other ranks may have others.
     """
@@ -183,8 +210,20 @@ def share_of(blob: StateBlob, rank: int, world_size: int) -> dict[str, Tensor]:
     for name in inside:
         del sizes[name]
     share = partition(sizes, world_size)[rank] + inside * (rank == 0)
-    share.sort(key=lambda name: (-blob.tensors[name].element_size(), name))
-    return {name: blob.tensors[name] for name in share}
+    return _in_file_order({name: blob.tensors[name] for name in share})
+
+
+def _shard_of(me: ShardIdentity, common: StateBlob, pieces: Sequence[StateBlob]) -> StateBlob:
+    share = StateBlob(share_of(common, me.rank, me.world_size), {})
+    if not pieces:
+        return share
+    stored = stored_pieces([share, *pieces])
+    return StateBlob(_in_file_order(stored.tensors), {}, stored.regions)
+
+
+def _in_file_order(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Those with the largest elements first: so each is aligned in its file."""
+    return dict(sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0])))
 
 
 def _frozen(blob: StateBlob) -> dict[str, Any]:
@@ -201,15 +240,65 @@ def read_checkpoint(store: CheckpointStore, checkpoint: Checkpoint) -> tuple[Man
         StoreError: the store cannot be read.
     """
     manifest = read_manifest(store, checkpoint)
-    targets = {tensor.name: allocate_for(tensor) for tensor in manifest.tensors}
-    read_into(store, checkpoint, manifest, targets)
-    tensors = {
-        tensor.name: as_tensor(
-            TensorBytes(tensor.name, tensor.dtype, tensor.shape, targets[tensor.name])
+    return manifest, read_regions(store, checkpoint, manifest, lambda _, shape: Region.whole(shape))
+
+
+def read_regions(
+    store: CheckpointStore,
+    checkpoint: Checkpoint,
+    manifest: Manifest,
+    region_of: Callable[[str, tuple[int, ...]], Region | None],
+) -> StateBlob:
+    """Some regions of a checkpoint and all its values, however it was cut when it was saved.
+
+    At most one stored tensor is in memory beside them. Whole tensors are not listed in the blob's ``regions``.
+
+    Args:
+        region_of: what is wanted of the tensor of this name and shape; None: nothing.
+
+    Raises:
+        CorruptCheckpoint, StoreError: as ``read_checkpoint``.
+        DistroMLError: a region is not of the tensor that the checkpoint has.
+    """
+    blob = StateBlob({}, from_store(manifest.values))
+    direct: dict[str, memoryview] = {}
+    copied: list[tuple[Tensor, TensorRecord, Region]] = []
+    for whole in manifest.whole_tensors():
+        if (wanted := region_of(whole.name, whole.shape)) is None:
+            continue
+        tensor = blob.tensors[whole.name] = _allocate(whole, wanted)
+        if not wanted.is_whole:
+            blob.regions[whole.name] = wanted
+        for record, stored in whole.parts:
+            shared = stored.intersection(wanted)
+            if not shared.numel:
+                continue
+            target = tensor[shared.within(wanted).index]
+            if shared == stored and target.is_contiguous():
+                direct[record.name] = tensor_view(target)
+            else:
+                copied.append((target, record, shared.within(stored)))
+    read_into(store, checkpoint, manifest, direct)
+    for target, record, source in copied:
+        target.copy_(as_tensor(read_tensor(store, checkpoint, record))[source.index])
+    return blob
+
+
+def _allocate(whole: WholeTensor, region: Region) -> Tensor:
+    if region.shape != whole.shape or not region.is_inside:
+        raise DistroMLError(
+            f"'{whole.name}' has shape {list(whole.shape)} in the checkpoint, and this job needs {region}."
         )
-        for tensor in manifest.tensors
+    memory = allocate(size_of(whole.dtype, region.sizes))
+    return as_tensor(TensorBytes(whole.name, whole.dtype, region.sizes, memory))
+
+
+def shapes_of(manifest: Manifest) -> dict[str, Tensor]:
+    """All tensors of a checkpoint, whole, on the device ``meta``: shapes and types without bytes."""
+    return {
+        whole.name: torch.empty(whole.shape, dtype=dtype_of(whole.dtype), device="meta")
+        for whole in manifest.whole_tensors()
     }
-    return manifest, StateBlob(tensors, from_store(manifest.values))
 
 
 def read_weights(store: CheckpointStore, checkpoint: Checkpoint, fresh: StateBlob) -> StateBlob:

@@ -50,6 +50,11 @@ def dtype_name(dtype: torch.dtype) -> str:
     return _NAMES[dtype]
 
 
+def dtype_of(name: str) -> torch.dtype:
+    """Undo ``dtype_name``."""
+    return _DTYPES[name]
+
+
 def as_stored(name: str, tensor: Tensor) -> Tensor:
     """``tensor`` as a checkpoint can hold it: the same memory, and complex numbers of other sizes as pairs.
 
@@ -106,8 +111,9 @@ def oddity(tensor: Tensor) -> str:
 
 def tensor_view(tensor: Tensor) -> memoryview:
     """The bytes of a tensor, row by row; without a copy where it is contiguous and on the CPU."""
-    flat = tensor.detach().cpu().contiguous().reshape(-1)
-    return memoryview(flat.view(torch.uint8).numpy()).cast("B")
+    # Not reshape, which leaves the stride of a single element that was cut from a column as it is.
+    flat = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,))
+    return memoryview(flat.view(torch.uint8).numpy())
 
 
 def buffer_bytes(tensors: dict[str, Tensor]) -> int:
@@ -131,7 +137,7 @@ def _copy(tensor: Tensor, place: memoryview) -> None:
         return
     if tensor.is_contiguous() and tensor.device.type == "cpu":
         # One memcpy, which writes past the caches; torch's own copy reads what it is about to overwrite.
-        np.copyto(np.frombuffer(place, np.uint8), tensor.reshape(-1).view(torch.uint8).numpy())
+        np.copyto(np.frombuffer(place, np.uint8), np.frombuffer(tensor_view(tensor), np.uint8))
     else:
         torch.frombuffer(place, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
 
