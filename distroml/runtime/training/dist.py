@@ -234,6 +234,7 @@ class Dist(Exchanges):
         self._take_note(float(unscaled(loss)), as_metrics(metrics, "dist.backward"))
         if step.place == 0 and not step.adding:
             step.kept = self._gradients.set_aside()
+        self._rules.before_backward(step.state, loss)
         with at_full_precision(self.device.type):
             rows = self._exchange(loss, step)
         if not step.last:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_MARK = "_distroml_unscaled"
+_MARK, _SCALER = "_distroml_unscaled", "_distroml_scaler"
 
 
 def remember_scaling() -> None:
@@ -29,6 +29,7 @@ def remember_scaling() -> None:
         for one, made in zip(outputs, scaled, strict=True) if several else [(outputs, scaled)]:
             if isinstance(one, Tensor) and made is not one:
                 setattr(made, _MARK, one.detach())
+                setattr(made, _SCALER, scaler)
         return scaled
 
     setattr(scale, _MARK, True)
@@ -39,3 +40,9 @@ def unscaled(loss: Tensor) -> Tensor:
     """``loss`` without its graph, as it was before a ``GradScaler`` scaled it, if one did."""
     before: Tensor = getattr(loss, _MARK, loss)
     return before.detach()
+
+
+def scale_of(loss: Tensor) -> float:
+    """The factor by which a ``GradScaler`` scaled ``loss``; 1 if none did."""
+    scaler: torch.amp.GradScaler | None = getattr(loss, _SCALER, None)
+    return 1.0 if scaler is None else scaler.get_scale()

@@ -56,6 +56,9 @@ class StepRules:
             return None
         return GradientSync(trained, group, shards, self.spec.distributed.reduction, line)
 
+    def before_backward(self, state: TrainState, loss: Tensor) -> None:
+        """``dist.backward`` was given this loss."""
+
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""
         return clip(parameters, norm)

@@ -15,6 +15,6 @@ HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 def wire_dtype(compression: Compression, dtype: torch.dtype) -> torch.dtype:
     """The type in which gradients of ``dtype`` travel."""
-    if compression.enabled and dtype in (torch.float32, torch.float64):
-        return HALF_TYPES.get(compression.method, dtype)
+    if compression.codec and dtype in (torch.float32, torch.float64):
+        return HALF_TYPES.get(compression.codec, dtype)
     return dtype

@@ -2,17 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import Protocol
 
 from torch import nn
 
-from distroml.runtime.training.gradients.buckets import make_buckets
+from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.reduction import SMALL_BYTES, FastSum, Line, OrderedSum
 from distroml.runtime.training.group.device import CPU, Stream
 from distroml.runtime.training.group.logical_shards import LogicalShards
 
 Arrival = Callable[["GradientLayout", int, nn.Parameter], None]
+
+
+class BucketSum(Protocol):
+    """Leaves the sum over all logical shards in the first row of a bucket."""
+
+    def reduce(self, bucket: Bucket) -> None: ...
+
+
+class Compressing(Protocol):
+    """What an exchange needs of ``compression.sums.Compressor``."""
+
+    def wrap(self, exact: BucketSum, names: Mapping[nn.Parameter, str]) -> BucketSum: ...
+
+    def accept(self, names: Mapping[nn.Parameter, str]) -> None: ...
 
 
 class GradientLayout:
@@ -38,7 +53,7 @@ class GradientLayout:
     ) -> None:
         self.buckets = make_buckets(parameters, len(shards.mine), shards.count)
         self.ordered = OrderedSum(line, shards)
-        self.sum = FastSum(line, shards) if fast else self.ordered
+        self.sum: BucketSum = FastSum(line, shards) if fast else self.ordered
         self.stream = Stream(self.buckets[0].rows.device if self.buckets else CPU)
         small = [bucket for bucket in self.buckets if bucket.size_bytes <= SMALL_BYTES]
         self.carrier = small[0] if small and carries and shards.world_size > 1 else None

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.lane import Lane
-from distroml.runtime.training.gradients.layout import GradientLayout
+from distroml.runtime.training.gradients.layout import Compressing, GradientLayout
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
@@ -46,9 +46,11 @@ class GradientSync:
         shards: LogicalShards,
         reduction: str,
         line: Line | None = None,
+        compressor: Compressing | None = None,
     ) -> None:
         self._trained, self._group, self._shards = trained, group, shards
         self._line: Line = line or group
+        self._compressor = compressor
         self._fast = reduction == "fast"
         self.waited_s = 0.0
         """For how long the step loop has waited for others in all."""
@@ -85,17 +87,23 @@ class GradientSync:
 
     def _layout_of_now(self) -> GradientLayout:
         key = tuple(map(id, self._followed))
-        layout = self._layouts.pop(key, None) or GradientLayout(
+        layout = self._layouts.pop(key, None) or self._new_layout()
+        self._layouts[key] = layout
+        if len(self._layouts) > MAX_LAYOUTS:
+            self._layouts.pop(next(iter(self._layouts))).close()
+        return layout
+
+    def _new_layout(self) -> GradientLayout:
+        layout = GradientLayout(
             self._followed,
             self._shards,
             self._line,
             self._on_gradient,
             fast=self._fast,
-            carries=self._line is self._group,
+            carries=self._line is self._group and self._compressor is None,
         )
-        self._layouts[key] = layout
-        if len(self._layouts) > MAX_LAYOUTS:
-            self._layouts.pop(next(iter(self._layouts))).close()
+        if self._compressor is not None:
+            layout.sum = self._compressor.wrap(layout.sum, self._followed)
         return layout
 
     @property
@@ -153,6 +161,8 @@ class GradientSync:
             self._fill_gaps()
             if last and layout.buckets:
                 self._finish()
+                if self._compressor is not None and loss is not None:
+                    self._compressor.accept(self._followed)
         except RuntimeError:
             self._group.check()  # autograd may have wrapped what its hook raised
             raise

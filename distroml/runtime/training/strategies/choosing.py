@@ -6,6 +6,7 @@ from importlib import import_module
 
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.strategies.strategy import Strategy
+from distroml.spec import JobSpec
 
 _CLASSES = {
     "data_parallel": "data_parallel.DataParallel",
@@ -26,6 +27,14 @@ _CLASSES = {
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:
     """A new strategy for the adapter's job."""
-    module, name = _CLASSES[adapter.spec.distributed.strategy].split(".")
+    module, name = _class_of(adapter.spec).split(".")
     kind: type[Strategy] = getattr(import_module(f"{__package__}.{module}"), name)
     return kind(adapter)
+
+
+def _class_of(spec: JobSpec) -> str:
+    if spec.compression.has_error_feedback:
+        return "compressed.WithErrorFeedback"
+    if spec.compression.codec and spec.distributed.kind == "data_parallel":
+        return "compressed.Compressed"
+    return _CLASSES[spec.distributed.strategy]
