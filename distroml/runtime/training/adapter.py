@@ -39,7 +39,7 @@ from distroml.runtime.training.batches.indexed import Dataset, as_dataset
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.evaluation import evaluate
 from distroml.runtime.training.group.device import CPU
-from distroml.runtime.training.state import at_rest
+from distroml.runtime.training.state import at_rest, first_weights
 from distroml.runtime.training.state.carried import Carried
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
@@ -62,7 +62,10 @@ class FrameworkAdapter:
     # --- what to train -----------------------------------------------------------------------------------------
 
     def build_model(self, spec: JobSpec) -> nn.Module:
-        """A new model. Called with seeded generators; rank 0's initial weights reach all ranks."""
+        """A new model. Called with seeded generators; rank 0's initial weights reach all ranks.
+
+        One that is too large for a process is built ``with torch.device("meta")``; see ``init_module``.
+        """
         raise NotImplementedError(_missing(self, "build_model(self, spec)"))
 
     def build_dataset(self, spec: JobSpec) -> Dataset | Sequence[Any]:
@@ -121,6 +124,28 @@ class FrameworkAdapter:
         ``build_dataset`` has been called. It counts toward the time within which a generation must
         start training (``start_timeout_ms``).
         """
+
+    # --- models that do not fit one process --------------------------------------------------------------------
+
+    def init_module(self, name: str, module: nn.Module) -> None:
+        """Give first values to a module that was built on the meta device; by default by its ``reset_parameters``.
+
+        What constructors did to such tensors is lost. One module at a time has memory; this is called for it, and then
+        for each module around it.
+        """
+        first_weights.reset(module)
+
+    def fsdp_units(self, model: nn.Module) -> Iterable[nn.Module] | None:
+        """The modules whose parameters ``fsdp`` gathers when they are called and frees afterwards; all others are gathered
+        with the model. None (default): the members of its ``ModuleList`` and ``Sequential``."""
+        return None
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        """The layers that tensor parallelism cuts, such as ``{"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}``.
+
+        The styles are colwise, colwise_gather and rowwise for ``nn.Linear``, and embedding.
+        """
+        return {}
 
     # --- one step ----------------------------------------------------------------------------------------------
 
@@ -204,7 +229,7 @@ class FrameworkAdapter:
 
     def new_state(self) -> TrainState:
         """A state that has completed no step."""
-        model = self.build_model(self.spec).to(self.device)
+        model = first_weights.placed(self, self.build_model(self.spec))
         optimizer = self.build_optimizer(self.spec, model)
         scheduler = self.build_scheduler(self.spec, optimizer)
         self._carried.watch()

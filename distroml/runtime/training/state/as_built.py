@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from distroml.runtime.training.state.memory_layout import kept_strides, once
+from distroml.runtime.training.state.hollow import is_hollow
+from distroml.runtime.training.state.memory_layout import kept_strides, once, usual_strides
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.tensor_bytes import oddity
@@ -205,6 +206,8 @@ def _training(model: nn.Module, plain: Names) -> dict[str, bool]:
 
 def _form(tensor: Tensor) -> Form:
     strides = kept_strides(tensor) if tensor.layout == torch.strided else ()
+    if is_hollow(tensor):
+        strides = usual_strides(tensor.shape)
     return Form(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape), strides)
 
 

@@ -21,6 +21,7 @@ from numpy._core.multiarray import scalar as np_scalar
 from torch import Tensor, nn
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.training.state.hollow import is_hollow
 
 FIELD = "init_from.file"
 ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
@@ -48,7 +49,23 @@ MAX_CAUSE_CHARS = 300
 
 
 def load_weights(model: nn.Module, file: str) -> int:
-    """Load the weights of ``file`` into ``model``, and return the number of tensors.
+    """Load the weights of ``file`` into ``model``, except for its hollow parameters, and return the number of tensors.
+
+    Raises:
+        InvalidSpec: as ``weights_for``.
+    """
+    weights = weights_for(model, file)
+    hollow = {name for name, one in model.state_dict().items() if is_hollow(one)}
+    try:
+        model.load_state_dict({n: weights[n] for n in weights if n not in hollow}, strict=False)
+    except RuntimeError as error:
+        what = f"does not fit this job's model: {_first_line(error)}"
+        raise _refused(Path(file).expanduser(), what) from None
+    return len(weights)
+
+
+def weights_for(model: nn.Module, file: str) -> dict[str, Any]:
+    """The weights of ``file``, by their names in the model's ``state_dict``.
 
     Raises:
         InvalidSpec: the file cannot be read, or has other tensors than the model; names it and them.
@@ -60,11 +77,7 @@ def load_weights(model: nn.Module, file: str) -> int:
     if told:
         more = f"; and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
         raise _refused(path, f"does not fit this job's model: {'; '.join(told[:MAX_TOLD])}{more}")
-    try:
-        model.load_state_dict({own[name][0]: weights[name] for name in weights}, strict=False)
-    except RuntimeError as error:
-        raise _refused(path, f"does not fit this job's model: {_first_line(error)}") from None
-    return len(weights)
+    return {own[name][0]: weights[name] for name in weights}
 
 
 def read_file(path: Path) -> Any:

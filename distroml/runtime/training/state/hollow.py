@@ -1,0 +1,39 @@
+"""Hollow parameters: they have a shape, a type and a device, but their elements are elsewhere.
+
+All elements are one NaN, so that code which reads them by mistake cannot get a plausible result.
+"""
+
+from __future__ import annotations
+
+import math
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+
+_storages: WeakSet[torch.UntypedStorage] = WeakSet()
+
+
+def hollow(parameter: nn.Parameter, device: torch.device) -> None:
+    """Free the parameter's memory. It stays the same object."""
+    has_nan = parameter.is_floating_point() or parameter.is_complex()
+    element = torch.full((), math.nan if has_nan else 0, dtype=parameter.dtype, device=device)
+    _storages.add(element.untyped_storage())
+    fill(parameter, element.expand(parameter.shape))
+
+
+def is_hollow(tensor: Tensor) -> bool:
+    """Whether it is a hollow parameter, or a view of one."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and tensor.untyped_storage() in _storages
+
+
+def fill(tensor: Tensor, values: Tensor) -> None:
+    """Make ``values`` the memory of a parameter or buffer, which stays the same object."""
+    if not tensor.is_meta:
+        tensor.data = values
+        return
+    # An assignment to ``data`` cannot leave the meta device.
+    other = Tensor._make_subclass(type(tensor), values, tensor.requires_grad)
+    vars(other).update(vars(tensor))
+    torch.utils.swap_tensors(tensor, other)
