@@ -6,6 +6,7 @@ import importlib
 import math
 import sys
 from collections.abc import Callable
+from itertools import cycle
 from typing import Any
 
 from torch import nn
@@ -30,6 +31,14 @@ _DATASETS: dict[str, Callable[..., tuple[Dataset, Dataset]]] = {
     "digits": datasets.digits,
     "text": datasets.text,
 }
+_TRANSFORMER_PLAN = {
+    "tokens": "embedding",
+    "blocks.*.qkv": "colwise",
+    "blocks.*.project": "rowwise",
+    "blocks.*.mlp.0": "colwise",
+    "blocks.*.mlp.2": "rowwise",
+    "head": "colwise",
+}
 
 
 class BuiltinAdapter(FrameworkAdapter):
@@ -50,6 +59,13 @@ class BuiltinAdapter(FrameworkAdapter):
 
     def build_holdout(self, spec: JobSpec) -> Dataset:
         return self._split(spec)[1]
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        if isinstance(model, Transformer):
+            return dict(_TRANSFORMER_PLAN)
+        # Pairs of layers need one sum each. The last layer has too few outputs to cut those.
+        names = [name for name, one in model.named_modules() if isinstance(one, nn.Linear)]
+        return dict(zip(names, cycle(("colwise", "rowwise")))) | {names[-1]: "rowwise"}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         metrics = super().evaluate(state, dist)
