@@ -35,6 +35,7 @@ SLOTS = (1, 1, 0)
 SNAPSHOT_ENTRIES = 100
 """The fewest that a node takes."""
 WAIT_S = 120.0
+SHARDED = {"distributed": {"strategy": "zero"}}
 _OF_PROCESSES = (".sock", ".log", "lock", ".tmp")
 """Ends of names of files that mean nothing once a node's processes are gone."""
 
@@ -92,6 +93,10 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     os.kill(job["workers"][1]["pid"], signal.SIGKILL)
     await client.wait(recovered, WAIT_S)
 
+    sharded = small_job("sharded", steps=60, every=20, compression="zstd", delta=True) | SHARDED
+    jobs["sharded"] = (await client.submit(sharded))["job_id"]
+    await client.wait(jobs["sharded"], WAIT_S)
+
     for name, end in (("cancelled", client.cancel), ("stopped", client.stop)):
         job_id = await submit(name, steps=1_000_000, every=100_000)
         await until_step(cluster, client, job_id, 1)
@@ -125,8 +130,11 @@ async def _found_team(client: AsyncClient) -> None:
 
 
 async def _begin(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
-    """A job that trains and has a checkpoint, and one that waits for its slots."""
-    specs = (small_job("running", steps=400, every=50), small_job("queued", steps=60, every=20))
+    """A sharded job that trains and has a checkpoint, and one that waits for its slots."""
+    specs = (
+        small_job("running", steps=400, every=50) | SHARDED,
+        small_job("queued", steps=60, every=20),
+    )
     jobs = {spec["name"]: (await client.submit(spec))["job_id"] for spec in specs}
     await until_checkpoint(cluster, client, jobs["running"])
     return jobs

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from hashlib import sha256
-from itertools import pairwise
+from itertools import combinations, pairwise
+from math import prod
 from types import UnionType
 from typing import Any, Final
 
@@ -19,8 +20,10 @@ from distroml.runtime.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
 )
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.shard_file import (
     LENGTH,
+    SHARDED_FORMAT,
     BytesEntry,
     Packed,
     ShardNote,
@@ -30,6 +33,7 @@ from distroml.runtime.checkpoint.shard_file import (
     parse_safetensors_header,
     size_of,
 )
+from distroml.runtime.checkpoint.whole_tensors import stored_name
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
 from distroml.runtime.control.messages import MetricRecord
@@ -96,7 +100,8 @@ _CURSOR: Final = DataCursor(epoch=1, batch=2)
 
 
 def manifest(data: bytes) -> None:
-    """Refused by ValueError, or a manifest of which every piece of every tensor lies within its file, on no other."""
+    """Refused by ValueError, or a manifest of which every piece of every tensor lies within its file, on no other,
+    and whose regions have each element of their tensors once."""
     found = caught(decode_manifest, data, ValueError)
     if found is None:
         return
@@ -118,6 +123,12 @@ def manifest(data: bytes) -> None:
     for ranges in taken.values():
         ranges.sort()
         assert all(one[1] <= other[0] for one, other in pairwise(ranges))
+    for whole in found.whole_tensors():
+        regions = [region for _, region in whole.parts]
+        assert all(record.shape == region.sizes for record, region in whole.parts)
+        assert all(one.intersection(Region.whole(whole.shape)) == one for one in regions)
+        assert not any(one.intersection(other).numel for one, other in combinations(regions, 2))
+        assert sum(one.numel for one in regions) == prod(whole.shape)
 
 
 def _manifests() -> list[bytes]:
@@ -175,6 +186,19 @@ def _manifests() -> list[bytes]:
     bomb = msgspec.structs.replace(tensors[3], shape=(2**22,))
     hostile = msgspec.structs.replace(made, tensors=(*tensors[:3], bomb))
     return [encode_manifest(made), msgspec.json.encode(made), msgspec.json.encode(hostile)]
+
+
+def _sharded_manifests() -> list[bytes]:
+    made = decode_manifest(_manifests()[0])
+    boxes = [Region.whole((4, 6)).chunk(at // 2, 2).chunk(at % 2, 2, 1) for at in range(4)]
+    regions = {stored_name("w", box): box for box in boxes}
+    tensors = tuple(
+        msgspec.structs.replace(made.tensors[0], name=name, offset=100 + 24 * at)
+        for at, name in enumerate(regions)
+    )
+    sharded = msgspec.structs.replace(made, format=SHARDED_FORMAT, tensors=tensors, regions=regions)
+    assert decode_manifest(encode_manifest(sharded)) == sharded
+    return [msgspec.json.encode(sharded)]
 
 
 def shard_header(data: bytes) -> None:
@@ -235,8 +259,12 @@ def _shard_headers() -> list[bytes]:
         packed={"z": packed},
         references=_tensors_elsewhere(),
     )
+    regions = {"w": Region((4, 3), (2, 0), (2, 3))}
     return [
         encode_header(tensors, note),
+        encode_header(
+            tensors, msgspec.structs.replace(note, format=SHARDED_FORMAT, regions=regions)
+        ),
         encode_header([], msgspec.structs.replace(note, digests={})),
         encode_header([BytesEntry("z", 30)], delta),
     ]
@@ -348,6 +376,7 @@ TARGETS: Final = (
     Target("from_forkserver", from_forkserver, lambda: _frames(FromForkserver), 1),
     Target("spawn", spawn, lambda: _frames(Spawn), 1),
     Target("manifest", manifest, _manifests, 4),
+    Target("sharded_manifest", manifest, _sharded_manifests, 2),
     Target("shard_header", shard_header, _shard_headers, 1),
     Target("shard_header_body", shard_header_body, lambda: [h[8:] for h in _shard_headers()], 2),
     Target("arriving_shard", arriving_shard, lambda: [b"\x3f" + _SHARD, b"\x05" + _SHARD]),
