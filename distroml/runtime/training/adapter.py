@@ -140,6 +140,16 @@ class FrameworkAdapter:
         with the model. None (default): the members of its ``ModuleList`` and ``Sequential``."""
         return None
 
+    def pipeline_layers(self, model: nn.Module) -> Sequence[nn.Module] | None:
+        """Modules that, called one after the other, compute what ``model`` does; a pipeline groups them into stages.
+
+        The first takes the model's arguments, each other one what the one before it returned. By default those of an
+        ``nn.Sequential``.
+        """
+        if isinstance(model, nn.Sequential) and type(model).forward is nn.Sequential.forward:
+            return list(model)
+        return None
+
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
         """The layers that tensor parallelism cuts, such as ``{"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}``.
 

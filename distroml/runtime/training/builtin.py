@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import cycle
 from typing import Any
 
@@ -59,6 +59,11 @@ class BuiltinAdapter(FrameworkAdapter):
 
     def build_holdout(self, spec: JobSpec) -> Dataset:
         return self._split(spec)[1]
+
+    def pipeline_layers(self, model: nn.Module) -> Sequence[nn.Module] | None:
+        if isinstance(model, MLP | CNN | Transformer):
+            return model.layers()
+        return super().pipeline_layers(model)
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
         if isinstance(model, Transformer):

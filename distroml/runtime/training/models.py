@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import pairwise
 
 import torch
@@ -10,6 +11,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 INITIAL_STD = 0.02
+
+
+class _Layer(nn.Module):
+    """A model's method as a layer of a pipeline, with the modules that it uses."""
+
+    def __init__(self, method: Callable[[Tensor], Tensor], *used: nn.Module) -> None:
+        super().__init__()
+        self.forward, self.used = method, nn.ModuleList(used)
 
 
 class MLP(nn.Module):
@@ -26,6 +35,9 @@ class MLP(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         scores: Tensor = self.net(inputs.flatten(1))
         return scores
+
+    def layers(self) -> list[nn.Module]:
+        return [nn.Flatten(), *self.net]
 
 
 class CNN(nn.Module):
@@ -52,12 +64,18 @@ class CNN(nn.Module):
         )
 
     def forward(self, inputs: Tensor) -> Tensor:
+        scores: Tensor = self.head(self.features(self._square(inputs)))
+        return scores
+
+    def layers(self) -> list[nn.Module]:
+        return [_Layer(self._square), *self.features, *self.head]
+
+    def _square(self, inputs: Tensor) -> Tensor:
         pixels = inputs.flatten(1)
         missing = self.side**2 - pixels.shape[1]
         if missing:
             pixels = functional.pad(pixels, (0, missing))
-        scores: Tensor = self.head(self.features(pixels.view(-1, 1, self.side, self.side)))
-        return scores
+        return pixels.view(-1, 1, self.side, self.side)
 
 
 class Block(nn.Module):
@@ -121,10 +139,17 @@ class Transformer(nn.Module):
             self.head.weight = self.tokens.weight
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        x = self.tokens(tokens) + self.positions(places)
-        x = functional.dropout(x, self.dropout, self.training)
+        x = self._embed(tokens)
         for block in self.blocks:
             x = block(x)
         scores: Tensor = self.head(self.norm(x))
         return scores
+
+    def layers(self) -> list[nn.Module]:
+        embedding = _Layer(self._embed, self.tokens, self.positions)
+        return [embedding, *self.blocks, self.norm, self.head]
+
+    def _embed(self, tokens: Tensor) -> Tensor:
+        places = torch.arange(tokens.shape[1], device=tokens.device)
+        x = self.tokens(tokens) + self.positions(places)
+        return functional.dropout(x, self.dropout, self.training)

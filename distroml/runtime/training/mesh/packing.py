@@ -142,7 +142,9 @@ def _filled(kind: Any, items: list[Any]) -> Any:
 
 def _container(module: str, name: str) -> type | None:
     """The loaded class of that name, if it is one whose items say all about it."""
-    kind: Any = reduce(lambda at, part: getattr(at, part, None), name.split("."), sys.modules.get(module))
+    kind: Any = reduce(
+        lambda at, part: getattr(at, part, None), name.split("."), sys.modules.get(module)
+    )
     if not isinstance(kind, type) or issubclass(kind, defaultdict):
         return None
     is_sequence = kind in (list, tuple) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
