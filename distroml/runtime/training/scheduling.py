@@ -84,6 +84,19 @@ def check_knows_enough(scheduler: Any, shards: int) -> None:
         )
 
 
+def check_needs_no_loss(scheduler: Any, strategy: str) -> None:
+    """Check that the runtime can step ``scheduler`` before the loss of the whole batch is known.
+
+    Raises:
+        DistroMLError: it cannot.
+    """
+    if any(isinstance(one, ReduceLROnPlateau) for one in _all_in(scheduler)):
+        raise DistroMLError(
+            f"With the strategy '{strategy}' a worker goes on before it knows the others' loss, so the runtime cannot step a "
+            "ReduceLROnPlateau. Call state.scheduler.step(value) in evaluate."
+        )
+
+
 def _all_in(scheduler: Any) -> Iterator[Any]:
     """``scheduler`` itself and those that it is made of; of a collection, all."""
     if scheduler is None:

@@ -71,7 +71,7 @@ class StepMetrics:
         due = self._whole and (own_loss is None or self._step % LOOK_EVERY_N_STEPS == 0)
         if not (further or due or own_loss):
             return own_loss
-        row = _row(further, samples, _loss_in(self._returned))
+        row = _row(further, samples, loss_in(self._returned))
         try:
             rows = dist.all_gather(row)
         except CollectiveBroken:
@@ -96,7 +96,7 @@ class StepMetrics:
         return own_loss
 
 
-def _loss_in(returned: Mapping[str, Any]) -> float | None:
+def loss_in(returned: Mapping[str, Any]) -> float | None:
     """The returned ``loss`` as a number. None: there is none, or it is not one number, such as the losses of all
     samples.
     """

@@ -157,7 +157,8 @@ class Membership:
 
     def _training(self, run: Run, source: BatchSource) -> Training:
         prepared = self._prepared
-        return Training(
+        loop = prepared.strategy.loop or Training
+        return loop(
             strategy=prepared.strategy,
             run=run,
             source=source,

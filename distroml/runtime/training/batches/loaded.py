@@ -82,7 +82,7 @@ class LoadedBatches(BatchSource):
             goes_on = any(following)
         rows = ranks.all_gather([float(sum(samples)), float(goes_on)])
         batch_samples = int(sum(row[0] for row in rows))
-        if batch_samples == 0:
+        if batch_samples == 0 and len(rows) == ranks.shards.world_size:  # else others may have some
             raise DistroMLError(self._why_empty(cursor))
         ends = self._ends_with(cursor, step, any(row[1] for row in rows))
         return [

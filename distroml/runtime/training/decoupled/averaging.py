@@ -102,7 +102,9 @@ class Averaging:
         changed = [
             place
             for place, name in enumerate(names)
-            if not all(_same(start.tensors.get(name), one.tensors.get(name)) for one in ends.values())
+            if not all(
+                _same(start.tensors.get(name), one.tensors.get(name)) for one in ends.values()
+            )
         ]
         values = to_store(ends[0]) if 0 in ends else None
         mine = Outline({_forms_digest(one) for one in ends.values()}, changed, values)
@@ -119,7 +121,10 @@ class Averaging:
     def _lay_out(self, bases: Mapping[str, Tensor], trained: Collection[str]) -> None:
         """Have buckets for these tensors; mostly they are those of the round before."""
         forms = {
-            name: (one.shape, wire_dtype(self._compression, one.dtype) if name in trained else one.dtype)
+            name: (
+                one.shape,
+                wire_dtype(self._compression, one.dtype) if name in trained else one.dtype,
+            )
             for name, one in bases.items()
         }
         if forms == self._forms:

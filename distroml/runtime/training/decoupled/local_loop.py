@@ -24,7 +24,7 @@ from distroml.runtime.training.dist import MOVE, STOP
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces.transfer import gather_values
 
-PATIENCE_S = 3.0
+PATIENCE_S = 2.0
 """For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
 
 

@@ -11,14 +11,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.training.optimizer_watch import parameters_of
+from distroml.runtime.training.pieces.vote import copy_of
 from distroml.runtime.training.state.at_rest import to_store
 from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.state.optimizer_state import groups_of
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
-from distroml.runtime.training.strategies.strategy import STRATEGY_PREFIX
 
 OUTLINE = "outline"
 """The tensor that holds all that is no tensor, as JSON: checkpoints keep no values of pieces."""
@@ -78,11 +79,13 @@ class PrivateState:
     ) -> PrivateState:
         """Undo ``dump``, into new memory."""
         outline = bytes(piece.tensors[prefix_of(worker) + OUTLINE].numpy())
-        whole = from_plain(msgspec.json.decode(outline), piece.tensors, device)
+        whole = from_plain(msgspec.json.decode(outline), copy_of(piece).tensors, device)
         slots = {}
         for name, optimizer in optimizers_of(state).items():
             known = _parameters(state, optimizer)
-            slots[name] = {known.get(key, key): one for key, one in whole["optimizer"][name].items()}
+            slots[name] = {
+                known.get(key, key): one for key, one in whole["optimizer"][name].items()
+            }
         scale = LossScale(*whole["loss_scale"] or ()) if state.loss_scale else None
         return cls(slots, whole["gradients"], scale)
 

@@ -24,7 +24,7 @@ class DecoupledStrategy(Strategy):
                 field="distributed.strategy",
             )
         state = super().new_state()
-        self.adapter.keep_first_values()
+        self.adapter.keep_first_values(state)
         return state
 
     def exchange(

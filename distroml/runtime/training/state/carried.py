@@ -9,6 +9,7 @@ joins later has none yet. What was saved then waits until its own code makes one
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.manifest import VALUES_PREFIX
 from distroml.runtime.control.console import say
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
@@ -63,6 +65,8 @@ class Carried:
         """Fingerprints of the models that no step has changed yet: each worker builds them alike."""
         self._attributes: dict[str, Attributes] = {}
         """Plain attributes of the models that existed before the first step."""
+        self._first: dict[str, dict[str, Any]] | None = None
+        """What those models began with, in a process that may go back to earlier steps."""
         self._watches = False
         self._made: dict[str, int] = {}
         """Fingerprints of what was made after that, when it was new."""
@@ -83,6 +87,14 @@ class Carried:
             if isinstance(thing, nn.Module) and _has_parameters(thing):
                 self._unmoved[name] = _contents(thing)
                 self._attributes.setdefault(name, attributes_of(thing, plain_names(thing)))
+
+    def keep_first_values(self, state: TrainState) -> None:
+        """Let ``load`` go back to a state in which a model had not changed yet, and which therefore leaves it out."""
+        self._first = {
+            name: copy.deepcopy(thing.state_dict())
+            for name, thing in self._beside(state).items()
+            if name in self._unmoved
+        }
 
     def assigned(self, name: str, thing: Any) -> None:
         """Take note that the adapter's attribute ``name`` is ``thing`` from now on, and load the state that waits for it.
@@ -135,6 +147,7 @@ class Carried:
     ) -> None:
         """Put back what ``dump`` took out of an adapter of the same class."""
         found = self._beside(state)
+        self._go_back({name: one for name, one in found.items() if name not in saved})
         late = saved.get(LATE, ())
         self._waiting, self._waits_for, self._waits_since_step = {}, (state, device), None
         for name, plain in saved.items():
@@ -178,6 +191,24 @@ class Carried:
             _load(found[name], plain, built, _named(state, found), tensors, device)
         except Exception as error:
             _tell(f"self.{name} does not take the state that was saved of it: {error}")
+
+    def _go_back(self, unsaved: Mapping[str, Any]) -> None:
+        """Give what a state leaves out its first values.
+
+        Raises:
+            DistroMLError: something did not exist yet.
+        """
+        if self._first is None:
+            return
+        for name, thing in unsaved.items():
+            if name in self._first:
+                thing.load_state_dict(self._first[name])
+                self._unmoved[name] = _contents(thing)
+            elif self._is_late(name, thing) and thing.state_dict():
+                raise DistroMLError(
+                    f"self.{name} was made during training, and this worker must go back to a step before that. Make it in "
+                    "build_model."
+                )
 
     def _end_waiting(self, name: str) -> None:
         assert self._waits_for is not None

@@ -5,12 +5,12 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.layout.pieces import COMMON
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.local_sgd import LocalSgd
-from distroml.runtime.training.strategies.strategy import STRATEGY_PREFIX
 
 MOMENTUM_PREFIX = f"{STRATEGY_PREFIX}outer_momentum."
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
@@ -42,6 +42,9 @@ from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import StepRules
 
+if TYPE_CHECKING:
+    from distroml.runtime.training.loop import Training
+
 STRATEGY_PREFIX = "strategy."
 """Of the names of tensors that mean something to one strategy only; the others leave them out of what they read."""
 
@@ -60,6 +63,8 @@ class Seat:
 class Strategy(StepRules):
     """Base of all strategies. By default there are no pieces, and everything is common."""
 
+    loop: ClassVar[type[Training] | None] = None
+    """A step loop of its own, if its ranks do not meet in each step."""
     seat: Seat
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 
