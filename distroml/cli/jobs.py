@@ -101,7 +101,8 @@ def show_job(found: Json) -> None:
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
     say(f"{'step':<12} {steps(found)}")
-    for name, value in _program(found):
+    layout = found.get("layout") or {}
+    for name, value in (*_program(found), *_strategy(layout)):
         say(f"{name:<12} {value}")
     say(f"{'created':<12} {local_time(found.get('created_at'))}")
     show_labels(found)
@@ -110,7 +111,7 @@ def show_job(found: Json) -> None:
         say(f"{'result':<12} {name}: {value}")
     if workers := found.get("workers"):
         say()
-        _show_workers(workers)
+        _show_workers(workers, layout.get("holders", []))
 
 
 def _program(job: Json) -> Iterator[tuple[str, object]]:
@@ -124,7 +125,15 @@ def _program(job: Json) -> Iterator[tuple[str, object]]:
     yield from ((name, spec[name]) for name in ("code", "environment") if spec.get(name))
 
 
-def _show_workers(workers: list[Json]) -> None:
+def _strategy(layout: Json) -> Iterator[tuple[str, object]]:
+    mesh = ", ".join(f"{axis} {length}" for axis, length in layout.get("mesh", {}).items())
+    shown = layout | {"mesh": mesh}
+    for name in ("strategy", "mesh", "compression", "warning"):
+        if shown.get(name):
+            yield name, shown[name]
+
+
+def _show_workers(workers: list[Json], holders: list[list[int]]) -> None:
     columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
     rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
     if any(worker.get("standby") for worker in workers):
@@ -135,6 +144,11 @@ def _show_workers(workers: list[Json]) -> None:
                 waiting
                 and f"{'ready' if waiting['ready'] else 'starting'}, {size(waiting['memory_bytes'])}"
             )
+    if holders:
+        columns.append("PIECES")
+        for row, worker in zip(rows, workers, strict=True):
+            held = (piece for piece, ranks in enumerate(holders) if worker["rank"] in ranks)
+            row.append(", ".join(map(str, held)) or None)
     print_table(columns, rows, empty="", right=("RANK", "PID", "STEP"))
 
 

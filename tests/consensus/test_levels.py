@@ -60,7 +60,7 @@ def _applied(blob: bytes | None, entries: list[bytes]) -> tuple[list[str], list[
     """What the present version makes of them, in the words of the first one."""
     digests, outcomes, snapshot = first_version_driver.applied(blob, entries)
     known = levels.as_of(decode_state(snapshot).level, tuple(outcomes))
-    return digests, [*msgspec.to_builtins(known)], snapshot
+    return digests, msgspec.msgpack.decode(msgspec.msgpack.encode(known)), snapshot
 
 
 _WITH_STEP = st.builds(

@@ -168,7 +168,7 @@ async def test_a_job_that_keeps_failing_names_the_first_error(
     [
         ({"resources": {"workers": 0}}, "resources.workers"),
         ({"modle": "mlp"}, "modle"),
-        ({"distributed": {"strategy": "fsdp"}}, "distributed.strategy"),
+        ({"distributed": {"strategy": "sharded"}}, "distributed.strategy"),
     ],
 )
 async def test_bad_specs_make_no_job(

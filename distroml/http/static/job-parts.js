@@ -21,12 +21,19 @@ export function heading(job, buttons) {
       el("div", { class: "row" }, buttons),
     ),
     el("p", { class: isWaiting(job) ? "notice" : "soft", "aria-live": "polite" }, job.reason),
+    job.layout?.warning ? el("p", { class: "notice" }, job.layout.warning) : null,
+    job.layout && el("p", { class: "soft" }, strategy(job.layout)),
     job.spec.script && el("pre", { class: "command", "aria-label": "Command" }, job.spec.script),
     job.notes && el("p", { class: "notes" }, job.notes),
     labels(job),
     el("div", { class: "soft mono" }, joined(`project ${job.project}`, job.job_id, job.run_id)),
     !isEndless(job) && progressBar(job),
   );
+}
+
+function strategy(layout) {
+  const parts = { strategy: layout.strategy, ...layout.mesh, compression: layout.compression };
+  return joined(...Object.entries(parts).flatMap(([name, value]) => (value ? [`${name} ${value}`] : [])));
 }
 
 const isEndless = (job) => Boolean(job.spec.script) && !job.total_steps;
@@ -73,12 +80,15 @@ export function workers(job) {
     if (!standby) return job.spec.standby ? "–" : "off";
     return standby.ready ? [pill("ready", "ok"), ` ${bytes(standby.memory_bytes)}`] : pill("starting", "warn");
   };
+  const holders = job.layout?.holders ?? [];
+  const piecesOf = ({ rank }) => [...holders.keys()].filter((piece) => holders[piece].includes(rank)).join(", ") || "–";
   const columns = [
     ["Rank", (worker) => worker.rank],
     ["Node", (worker) => worker.node],
     ["Process", (worker) => worker.pid ?? "–"],
     ["Phase", (worker) => pill(worker.phase, PHASE_TONE[worker.phase] ?? "")],
     job.spec.script && ["Standby", standbyOf, "nowrap"],
+    holders.length > 0 && ["Pieces", piecesOf],
     ["Step", (worker) => count(worker.step), "right"],
   ];
   return table("Workers", columns, job.workers);

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 
 from distroml import levels, tracking
 from distroml.http.services import ObservedNode
+from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.model import (
     ASSIGNED,
     WAITING,
@@ -190,6 +191,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     trace_id: Annotated[
         str | None, Meta(description="of its OpenTelemetry trace; null if it has none")
     ] = None
+    layout: Annotated[
+        LayoutView | None, Meta(description="null for data_parallel without compression")
+    ] = None
     spec: JobSpec
 
 
@@ -274,6 +278,7 @@ def job_view(
         result=_result_view(job),
         trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
+        layout=layout_view(job),
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
     )

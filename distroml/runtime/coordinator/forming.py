@@ -29,9 +29,11 @@ from distroml.runtime.coordinator.facts import (
     sighting_of,
     workers_of,
 )
+from distroml.runtime.coordinator.holders import affinity_of, hold_all_pieces
 from distroml.runtime.coordinator.node_survey import Survey
 from distroml.runtime.coordinator.occupancy import may_go_on
 from distroml.runtime.coordinator.placement import Placement, Request, describe, side_by_side
+from distroml.runtime.layout.placement import has_pieces, layout_of
 
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
@@ -51,15 +53,23 @@ def request_of(
         priority=job.spec.priority,
         submit_index=job.submit_index,
         nodes=resources.nodes if job.spec.script else None,
+        affinity=affinity_of(job.spec),
         recovering=recovering,
-        survivors=tuple(member for member, fact in left if fact.generation > 0),
-        prepared=tuple(member.node for member, fact in left if fact.generation == 0),
+        survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
+        prepared=tuple(member.node for member, fact in left if not _keeps_its_place(job, fact)),
         held=_held(job, facts, now, settings, left) if recovering else "",
         project=job.project,
         gpus=takes_gpus(job.spec),
         admitted=usage_of(job).slots,
         nominated=nominated,
     )
+
+
+def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
+    """False for spares. Nor may the newcomer of a failed planned change displace a rank that has pieces."""
+    if has_pieces(job.spec) and job.generation is not None and job.generation.planned:
+        return _has_state(fact)
+    return fact.generation > 0
 
 
 _Left = tuple[tuple[Member, WorkerFact], ...]
@@ -84,13 +94,11 @@ def has_unsaved_steps(turn: Turn, job: Job) -> bool:
 
 def _survivors_step(left: _Left) -> int | None:
     """Most steps that any survivor completed; None where none has a state."""
-    return max(
-        (fact.step for _, fact in left if fact.has_state or fact.phase in _HAS_STATE),
-        default=None,
-    )
+    return max((fact.step for _, fact in left if _has_state(fact)), default=None)
 
 
-_HAS_STATE = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING})
+def _has_state(fact: WorkerFact) -> bool:
+    return fact.has_state or fact.phase in (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
 
 
 def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: _Left) -> str:
@@ -132,7 +140,7 @@ def on_waiting(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
-    """The highest step that a surviving rank is certain to have; None if none has any state.
+    """The highest step that a surviving rank is certain to have; None if they may have no whole state.
 
     If only some of a node's survivors stay, its agent chooses which.
     """
@@ -143,7 +151,21 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
         here = [one for one in left if one[0].node == node and one[1].generation > 0]
         here.sort(key=lambda one: _survivors_step((one,)) or 0)
         kept += tuple(here[: staying.count(node)])
-    return _survivors_step(kept)
+    return _survivors_step(kept) if _have_all_pieces(job, kept) else None
+
+
+def _have_all_pieces(job: Job, survivors: _Left) -> bool:
+    """Whether that is known: pieces are under way until a generation trains.
+
+    Either answer is safe. The ranks go on from the newest whole state that they find, and leave if it is less than promised.
+    """
+    if not has_pieces(job.spec):
+        return True
+    failed = job.generation
+    if failed is None or failed.running_at is None:
+        return False
+    holders = (member for member, fact in survivors if fact.generation == failed.number)
+    return hold_all_pieces(job.spec, failed.members, holders)
 
 
 def on_recovering(turn: Turn, job: Job) -> list[Decision]:
@@ -173,16 +195,8 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
     newest = job.origin()
     number = job.generation_number + 1
     saved = job.steps_in(newest)
-    source = ""
-    if done is not None and done >= saved:
-        source = f" from the {done} steps that its survivors have"
-    elif newest is not None and newest is job.initial:
-        source = f" from {_initial_text(job)}"
-    elif number > 1:
-        source = f" from the checkpoint of step {saved}" if newest else " from scratch"
-        if job.spec.script is not None:
-            source = ""  # only the script knows where it resumes
-    reason = f"generation {number}: {describe(placement.members)}{source}"
+    source = _source_text(job, placement, done)
+    reason = f"generation {number}: {describe(placement.members)}{source}{_warning(job, placement)}"
     generation = Generation(
         number=number,
         members=placement.members,
@@ -195,6 +209,32 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         from_initial=newest is not None and newest is job.initial,
     )
     return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
+
+
+def _source_text(job: Job, placement: Placement, done: int | None) -> str:
+    newest = job.origin()
+    saved = job.steps_in(newest)
+    if done is not None and done >= saved:
+        what = "pieces" if has_pieces(job.spec) else f"{done} steps"
+        return f" from the {what} that its survivors have"
+    if newest is not None and newest is job.initial:
+        source = f" from {_initial_text(job)}"
+    elif job.generation is None or job.spec.script is not None:
+        return ""  # only a script knows where it resumes
+    else:
+        source = f" from the checkpoint of step {saved}" if newest else " from scratch"
+    has_survivors = len(placement.joining) < len(placement.members)
+    if done is not None or job.generation is None or not (has_survivors and has_pieces(job.spec)):
+        return source
+    if job.generation.running_at is None:
+        return f"{source}, unless its survivors have all pieces of a newer state"
+    return f"{source}, since a piece of its state has no holder left"
+
+
+def _warning(job: Job, placement: Placement) -> str:
+    layout = layout_of(job.spec, [member.node for member in placement.members])
+    warning = layout.warning(saves=job.spec.saves)
+    return warning and f"; {warning}"
 
 
 def _initial_text(job: Job) -> str:
@@ -224,7 +264,8 @@ def change(turn: Turn, run: Running) -> list[Decision]:
         return [Decision(action=command, reason=reason)]
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
-    return [_plan(turn, run, placement, f"{verb} {describe(placement.members)}")]
+    what = f"{verb} {describe(placement.members)}{_warning(job, placement)}"
+    return [_plan(turn, run, placement, what)]
 
 
 def undo(turn: Turn, run: Running, why: str) -> list[Decision]:

@@ -21,6 +21,7 @@ from distroml.consensus.usage import Usage, of_workers
 from distroml.model import Member
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
+from distroml.runtime.coordinator.holders import Affinity, grouped
 from distroml.runtime.coordinator.shortfall import counted
 from distroml.runtime.coordinator.worker_versions import by_version
 
@@ -55,6 +56,7 @@ class Request(Struct, frozen=True, kw_only=True):
     nodes: int | None = None
     """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
     for one host expect one disk."""
+    affinity: Affinity | None = None
     recovering: bool = False
     survivors: tuple[Member, ...] = ()
     """Processes that it has, with the ranks they had."""
@@ -115,7 +117,7 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
 
     Survivors stay. Newcomers go where the job has spares, then to the node with fewest of its ranks, then to the
     one with most free slots (then by name), so that counts differ by at most one unless a node is full.
-    Newcomers' ranks on a node are adjacent.
+    Newcomers' ranks on a node are adjacent. Without spares, a mesh's groups come before even counts.
     """
     usable = {host.node: host for host in hosts if host.free > 0}
     kept = _kept(request, usable)
@@ -132,11 +134,16 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
     if request.nodes is not None:
         open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept)
     counts = _deal(size, open_hosts, kept, request.prepared)
-    return _numbered(kept, counts, usable, size)
+    placement = _numbered(kept, counts, usable, size)
+    return placement if request.prepared else _grouped(placement, request.affinity, open_hosts)
 
 
 def resize(
-    kept: Sequence[Member], size: int, hosts: Iterable[Host], prepared: Iterable[str] = ()
+    kept: Sequence[Member],
+    size: int,
+    hosts: Iterable[Host],
+    prepared: Sequence[str] = (),
+    affinity: Affinity | None = None,
 ) -> Placement:
     """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
 
@@ -145,7 +152,8 @@ def resize(
     own = [one.node for one in kept]
     with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
     open_hosts = [host for host in with_own.values() if not host.closed]
-    return _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
+    placement = _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
+    return placement if prepared else _grouped(placement, affinity, open_hosts)
 
 
 def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tuple[Member, ...]:
@@ -203,6 +211,19 @@ def describe(members: Sequence[Member]) -> str:
         counts[member.node] = counts.get(member.node, 0) + 1
     where = ", ".join(f"{node}({count})" for node, count in counts.items())
     return f"{counted(len(members), 'worker')} on {where}"
+
+
+def _grouped(placement: Placement, affinity: Affinity | None, hosts: Sequence[Host]) -> Placement:
+    if affinity is None:
+        return placement
+    spread, slots = placement.members, {host.node: host.free for host in hosts}
+    nodes = grouped(affinity, [one.node for one in spread], set(placement.joining), slots)
+    incarnations = {host.node: host.incarnation for host in hosts}
+    members = (
+        one if one.node == node else Member(one.rank, 0, node, incarnations[node])
+        for one, node in zip(spread, nodes, strict=True)
+    )
+    return replace(placement, members=locally_ranked(members))
 
 
 def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:

@@ -1,7 +1,8 @@
 """Where ranks and spares of running jobs should be, given what is free: growth, drained nodes, spares.
 
 Pure; used by ``reconciler``, once the queue was served. A change is made by a planned generation: nobody
-loses a step, and it counts as no restart. At least one rank always stays, since the state comes from those that do.
+loses a step, and it counts as no restart. The state comes from the ranks that stay, so at least one does, and a holder of
+each piece.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from distroml.runtime.coordinator.company import in_company
 from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.facts import sighting_of
 from distroml.runtime.coordinator.fair_share import Tenant
+from distroml.runtime.coordinator.holders import affinity_of, hold_all_pieces
 from distroml.runtime.coordinator.placement import Host, Placement, place_spares, resize, without
 from distroml.runtime.coordinator.worker_versions import free_slots, of_version
 
@@ -129,6 +131,8 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     if not going:
         return None
     staying = [member for member in members if member not in going]
+    if not hold_all_pieces(job.spec, members, staying):
+        return None  # it moves by way of a checkpoint (``vacating``)
     version = turn.survey.worker_protocol(members)
     free = room.free(members, version)
     if not staying and free == 0:
@@ -142,7 +146,9 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
         return None
     size = len(staying) + min(len(going), free)
     alike = room.beside(members, version)
-    return resize(staying, size, alike.values(), _nodes(job.generation.spares))
+    return resize(
+        staying, size, alike.values(), _nodes(job.generation.spares), affinity_of(job.spec)
+    )
 
 
 def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | None:
@@ -163,7 +169,9 @@ def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | Non
         return None
     size = len(generation.members) + min(missing, free)
     alike = room.beside(generation.members, version)
-    return resize(generation.members, size, alike.values(), _nodes(generation.spares))
+    return resize(
+        generation.members, size, alike.values(), _nodes(generation.spares), affinity_of(job.spec)
+    )
 
 
 def _spares(turn: Turn, job: Job, room: _Room, wanted: int) -> tuple[Member, ...]:

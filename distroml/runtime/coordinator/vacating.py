@@ -3,8 +3,9 @@ resumes elsewhere.
 
 Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
 which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
-at once; and none can if only nodes with workers of another version have room. Then
-``VacateGeneration`` has the ranks stop at a step boundary and save a checkpoint there. Once that is
+at once; and none can if only nodes with workers of another version have room. Nor is it
+enough that some stay if all holders of a piece leave. Then ``VacateGeneration`` has the ranks stop
+at a step boundary and save a checkpoint there. Once that is
 committed, the generation ends, and the next one begins with it as soon as there is room. Whoever
 dies meanwhile, the log knows which checkpoint is whole.
 """
@@ -21,36 +22,41 @@ from distroml.runtime.coordinator.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import ranks_text
 from distroml.runtime.coordinator.failing import fail_generation, made_up
+from distroml.runtime.coordinator.holders import hold_all_pieces
 from distroml.runtime.coordinator.worker_versions import free_slots
 
 
 def has_no_successor(turn: Turn, run: Running) -> bool:
     """Whether the ranks have to leave their nodes and no other process could take over their state."""
-    members = run.generation.members
+    spec, members = run.job.spec, run.generation.members
     planned = turn.changes.get(run.job.job_id)
     if run.job.outgoing is not None or (planned is not None and planned.members != members):
         return False
     views = [turn.survey.views.get(member.node) for member in members]
-    if all(view is not None and view.leaving for view in views):
+    lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
+    stops = len(lasting) < len(members)
+    if stops and not (lasting and hold_all_pieces(spec, members, lasting)):
         return True  # what is not saved now is lost, whether there is room elsewhere or not
-    if not any(turn.survey.to_move(member) for member in members):
+    staying = [member for member in members if not turn.survey.to_move(member)]
+    if len(staying) == len(members):
         return False
     free = free_slots(turn.schedule.left.values())
-    if run.job.spec.script is not None:
-        staying = sum(not turn.survey.to_move(member) for member in members)
-        has_room = max(free.values(), default=0) + staying >= run.job.spec.resources.fewest
-        return has_room or any(view is not None and view.leaving for view in views)
+    if spec.script is not None:
+        return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
     if len(members) == 1:
         return any(free.values())
     own = turn.survey.worker_protocol(members)
-    if own is None or free.pop(own, 0) > 0:
+    if own is None:
+        return False
+    if not hold_all_pieces(spec, members, staying):
+        free[own] = free.get(own, 0) + len(staying)
+    elif free.pop(own, 0) > 0:
         return False
     # A node that stops during an upgrade returns with another worker version, which could not take
     # over the state.
-    stops = any(view is not None and view.leaving for view in views)
     if stops and turn.survey.has_other_workers(own):
         return True
-    return max(free.values(), default=0) >= run.job.spec.resources.fewest
+    return max(free.values(), default=0) >= spec.resources.fewest
 
 
 def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:

@@ -6,6 +6,7 @@ same on any number of ranks; only their holders change.
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import dataclass
 from typing import Final
 
@@ -29,3 +30,18 @@ class Layout:
     def owned_by(self, rank: int) -> list[int]:
         """Those of them that it owns."""
         return [piece for piece, ranks in enumerate(self.holders) if ranks[0] == rank]
+
+    def missing_from(self, ranks: Set[int]) -> list[int]:
+        """The pieces that none of these ranks holds."""
+        return [piece for piece, holders in enumerate(self.holders) if ranks.isdisjoint(holders)]
+
+    def warning(self, *, saves: bool) -> str:
+        """Which single loss would take a piece with it, for people; empty if none would."""
+        cost = "the steps since the last checkpoint" if saves else "all steps"
+        if len(self.nodes) > 1 and any(len(ranks) == 1 for ranks in self.holders):
+            return f"pieces of its state have no copy: the loss of a worker can cost {cost}"
+        for owner, *others in self.holders:
+            node = self.nodes[owner]
+            if others and all(self.nodes[rank] == node for rank in others):
+                return f"pieces of its state have all copies on node {node}: its loss costs {cost}"
+        return ""

@@ -1,0 +1,49 @@
+"""How a job's state is spread over its ranks, as the API shows it."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from distroml.model import ASSIGNED, Job
+from distroml.runtime.layout.mesh import mesh_of
+from distroml.runtime.layout.placement import has_pieces, layout_of
+from distroml.spec_strategies import MESH_AXES
+
+
+class LayoutView(Struct, frozen=True, kw_only=True):
+    """A job's strategy, and who holds which piece of its state."""
+
+    strategy: str
+    compression: Annotated[str | None, Meta(description="the method in use")]
+    mesh: Annotated[dict[str, int], Meta(description="sizes of the axes that are longer than 1")]
+    holders: Annotated[
+        tuple[tuple[int, ...], ...],
+        Meta(
+            description="the ranks of current_generation that hold each piece, its owner first; empty without ranks, "
+            "where each has everything, and for scripts"
+        ),
+    ]
+    warning: Annotated[
+        str, Meta(description="which single loss would cost steps, for people; empty: none")
+    ]
+
+
+def layout_view(job: Job) -> LayoutView | None:
+    """None for data_parallel without compression."""
+    spec, kind = job.spec, job.spec.distributed.kind
+    if kind == "data_parallel" and spec.compression.codec is None:
+        return None
+    layout = None
+    if has_pieces(spec) and job.status in ASSIGNED and job.generation is not None:
+        layout = layout_of(spec, [member.node for member in job.generation.members])
+    sizes = dataclasses.asdict(mesh_of(spec)) if kind in MESH_AXES else {}
+    return LayoutView(
+        strategy=kind,
+        compression=spec.compression.codec,
+        mesh={axis: size for axis, size in sizes.items() if size > 1},
+        holders=layout.holders if layout else (),
+        warning=layout.warning(saves=spec.saves) if layout else "",
+    )
