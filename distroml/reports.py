@@ -113,6 +113,10 @@ class StepTiming(Struct, frozen=True, gc=False, kw_only=True):
     """Waiting for slower ranks, checkpoints' copies and evaluation aside."""
     slowest_s: float = 0.0
     """The longest of its last steps; what a hang is measured by."""
+    bytes_sent: int | None = None
+    """To other ranks in a step, copies for recovery included: the mean of this generation. None: not counted."""
+    bytes_uncompressed: int | None = None
+    """What that would be without compression."""
 
 
 class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):

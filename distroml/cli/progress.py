@@ -117,6 +117,8 @@ class JobProgress:
             facts["standby"] = standby(job)
         else:
             facts["checkpoint"] = "none" if newest is None else f"step {newest}"
+        if sent := traffic(job):
+            facts["sent"] = sent
         return facts
 
     def workers(self) -> list[str]:
@@ -184,6 +186,16 @@ def standby(job: Json) -> str:
         return "none"
     ready, memory_bytes = (sum(one[name] for one in waiting) for name in ("ready", "memory_bytes"))
     return f"{ready} of {len(job['workers'])} ready, {size(memory_bytes)}"
+
+
+def traffic(job: Json) -> str:
+    """What all ranks together send in a step; empty if that is nothing, or not known."""
+    timings = [worker.get("timing") or {} for worker in job.get("workers") or ()]
+    sent, uncompressed = (
+        sum(one.get(name) or 0 for one in timings) for name in ("bytes_sent", "bytes_uncompressed")
+    )
+    beside = "" if sent == uncompressed else f" ({size(uncompressed)} uncompressed)"
+    return f"{size(sent)}/step{beside}" if sent else ""
 
 
 def loss(value: float) -> str:

@@ -7,12 +7,20 @@ import time
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.cli.progress import traffic
 from distroml.model import Cause, FailureKind
 from distroml.reports import StepTiming
 from tests.http.node import Api
 
 TIMING = StepTiming(
-    step_s=0.5, data_s=0.0625, compute_s=0.25, communication_s=0.125, idle_s=0.0625, slowest_s=1.0
+    step_s=0.5,
+    data_s=0.0625,
+    compute_s=0.25,
+    communication_s=0.125,
+    idle_s=0.0625,
+    slowest_s=1.0,
+    bytes_sent=512,
+    bytes_uncompressed=1024,
 )
 
 
@@ -69,6 +77,10 @@ async def test_where_the_time_of_each_rank_goes(api: Api) -> None:
     labels = f'job="{job_id}",job_id="{job_id}",name="demo",part="communication",rank="1"'
     assert f"distroml_worker_step_seconds{{{labels}}} 0.125" in shown
     assert 'part="step",rank="0"' not in shown
+    labels = labels.replace('part="communication",', "")
+    assert f"distroml_worker_step_sent_bytes{{{labels}}} 512.0" in shown
+    assert f"distroml_worker_step_uncompressed_bytes{{{labels}}} 1024.0" in shown
+    assert traffic({"workers": [zero, one]}) == "512 B/step (1.0 KiB uncompressed)"
 
 
 async def test_while_a_planned_change_lasts_those_who_train_are_shown(api: Api) -> None:

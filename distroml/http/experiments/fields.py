@@ -24,7 +24,7 @@ ATTRIBUTES: Mapping[str, Callable[[Job], Value | None]] = {
     "notes": attrgetter("labels.notes"),
     "duration_s": duration_s,
 }
-_NOT_IN_RESULTS = frozenset({"lr", "step_time", "throughput"})
+_NOT_IN_RESULTS = frozenset({"lr", "step_time", "throughput", "bytes_sent", "bytes_uncompressed"})
 """Metrics that the step loop records and leaves out of a run's result."""
 
 

@@ -11,6 +11,7 @@ from distroml.consensus.state import ClusterState
 from distroml.http.services import Services
 from distroml.http.views import jobs as views
 from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job
+from distroml.reports import StepTiming
 
 MAX_JOBS = 256
 """Active jobs with series of their own: those that have left the queue, then the oldest."""
@@ -105,12 +106,7 @@ def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
         name: GaugeMetricFamily(f"distroml_job_{name}", f"Newest {name}.", labels=_PROGRESS_LABELS)
         for name in _JOB_METRICS
     }
-    step_time = GaugeMetricFamily(
-        "distroml_worker_step_seconds",
-        "Moving mean of a step's duration and of where it goes; a straggler idles least.",
-        labels=(*_PROGRESS_LABELS, "rank", "part"),
-    )
-    ranks_left = MAX_RANKS
+    timed: list[tuple[tuple[str, ...], StepTiming]] = []
     facts = views.facts_of(services.observed())
     for job in jobs:
         key = (job.job_id, job.job_id, job.name)
@@ -126,10 +122,28 @@ def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
         for name, family in measured.items():
             if name in newest.values:
                 family.add_metric(key, newest.values[name])
-        timed = [worker for worker in view.workers if worker.timing is not None][:ranks_left]
-        ranks_left -= len(timed)
-        for worker in timed:
-            for part in _STEP_PARTS:
-                value = getattr(worker.timing, f"{part}_s")
-                step_time.add_metric((*key, str(worker.rank), part), value)
-    yield from (*position.values(), *measured.values(), step_time)
+        timed += [((*key, str(one.rank)), one.timing) for one in view.workers if one.timing]
+    yield from (*position.values(), *measured.values(), *_steps_of_ranks(timed[:MAX_RANKS]))
+
+
+def _steps_of_ranks(timed: Sequence[tuple[tuple[str, ...], StepTiming]]) -> Iterator[Metric]:
+    labels = (*_PROGRESS_LABELS, "rank")
+    step_time = GaugeMetricFamily(
+        "distroml_worker_step_seconds",
+        "Moving mean of a step's duration and of where it goes; a straggler idles least.",
+        labels=(*labels, "part"),
+    )
+    sent, uncompressed = (
+        GaugeMetricFamily(f"distroml_worker_step_{name}_bytes", help_, labels=labels)
+        for name, help_ in (
+            ("sent", "What a rank sends to others in a mean step, copies for recovery included."),
+            ("uncompressed", "What it would send without compression."),
+        )
+    )
+    for key, timing in timed:
+        for part in _STEP_PARTS:
+            step_time.add_metric((*key, part), getattr(timing, f"{part}_s"))
+        if timing.bytes_sent is not None and timing.bytes_uncompressed is not None:
+            sent.add_metric(key, timing.bytes_sent)
+            uncompressed.add_metric(key, timing.bytes_uncompressed)
+    yield from (step_time, sent, uncompressed)

@@ -34,6 +34,7 @@ from distroml.runtime.training.step_metrics import StepMetrics
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.strategies.strategy import Strategy
 from distroml.runtime.training.timing import StepClock
+from distroml.runtime.training.traffic_meter import TrafficMeter
 
 
 @dataclass
@@ -72,6 +73,9 @@ class Training:
     """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
     _checked_best_metric: bool = False
+
+    def __post_init__(self) -> None:
+        self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -121,7 +125,7 @@ class Training:
             self.state.step,
             self.state.epoch,
             self.total_steps,
-            self.clock.timing(),
+            self._meter.added_to(self.clock.timing()),
             evaluating,
             gpu=gpu_uuid(self.dist.device),
         )
@@ -193,7 +197,11 @@ class Training:
             self._own_loss = metrics.add_returned(self.dist, samples, self.run.course.own_loss)
         finally:
             self.run.note(metrics.values)
-            self._tell(MetricRecord(state.step, state.epoch, time.time(), metrics.values | speed))
+            values = metrics.values | speed
+            for name, size_bytes in self._meter.step().items():
+                if len(values) < MAX_METRIC_NAMES:  # the user's own come first
+                    values.setdefault(name, size_bytes)
+            self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
 
     def _ready(self) -> int | None:
         """The newest request that this rank could answer after the present step; None while its last shard is written."""

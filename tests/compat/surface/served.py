@@ -22,7 +22,14 @@ SPECIFICATION = "JobSpec"
 """Has a record of its own; what people wrote is given back as they wrote it."""
 
 _TIMING = StepTiming(
-    step_s=0.5, data_s=0.0, compute_s=0.5, communication_s=0.0, idle_s=0.0, slowest_s=1.0
+    step_s=0.5,
+    data_s=0.0,
+    compute_s=0.5,
+    communication_s=0.0,
+    idle_s=0.0,
+    slowest_s=1.0,
+    bytes_sent=512,
+    bytes_uncompressed=1024,
 )
 
 

@@ -7,7 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from distroml.runtime.training.dist import MOVE, STOP, VACATE
+from distroml.runtime.training.dist import MOVE, STOP, VACATE, Dist
+from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.loop import Training
 from distroml.runtime.training.run import Course
 from distroml.runtime.training.strategies.data_parallel import DataParallel
@@ -41,7 +42,7 @@ def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
         strategy=DataParallel(cast(Any, adapter)),
         run=cast(Any, run),
         source=cast(Any, source),
-        dist=cast(Any, None),
+        dist=Dist(RankGroup(1, 0, 1, "", lambda key, value: None)),
         link=cast(Any, None),
         checkpointer=cast(Any, saver),
         total_steps=100,

@@ -63,7 +63,7 @@ def test_phases_metrics_and_outcome(agent: AgentStub) -> None:
     assert second.metrics == []
     assert sorted(first.series("loss")) == list(range(1, 23))
     assert sorted(first.series("accuracy")) == [11, 22]
-    assert set(first.metrics[0].values) == {"loss", "lr", "step_time", "throughput"}
+    assert set(first.metrics[0].values) == {"loss", "lr", "step_time", "throughput", "bytes_sent"}
     assert [m.epoch for m in first.metrics if "loss" in m.values] == [0] * 11 + [1] * 11
     outcome = first.outcome
     assert outcome is not None

@@ -44,7 +44,8 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     finally:
         if descriptor is not None:
             os.close(descriptor)
-    return found if bool(everywhere.all()) else None
+    group.traffic.shares_memory = is_shared = bool(everywhere.all())
+    return found if is_shared else None
 
 
 def _make(token: bytes, size_bytes: int) -> int | None:

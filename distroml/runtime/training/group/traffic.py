@@ -17,6 +17,8 @@ class Traffic:
     def __init__(self) -> None:
         self.sent_bytes = 0
         self.uncompressed_bytes = 0
+        self.shares_memory = False
+        """Whether all ranks have been found to share memory, so that little goes over a network."""
         self._ratio = _Ratio()
         self._lock = threading.Lock()
 

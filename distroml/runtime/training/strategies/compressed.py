@@ -62,7 +62,7 @@ class WithErrorFeedback(Compressed):
     def new_state(self) -> TrainState:
         state = super().new_state()
         if self._copy_every > 1:
-            self.adapter.keep_first_values()
+            self.adapter.keep_first_values(state)
         return state
 
     # --- the state at rest -------------------------------------------------------------------------------------
