@@ -226,6 +226,10 @@ class FrameworkAdapter:
         """Models and optimizers that the adapter keeps in attributes of its own and trains with ``state``."""
         return self._carried.trained(state)
 
+    def keep_first_values(self, state: TrainState) -> None:
+        """For strategies that take a running process back to earlier steps; ``state`` is new."""
+        self._carried.keep_first_values(state)
+
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, value)
         self._carried.assigned(name, value)

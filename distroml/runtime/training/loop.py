@@ -73,6 +73,7 @@ class Training:
     """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
     _checked_best_metric: bool = False
+    _has_stepped: bool = False
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
@@ -96,12 +97,9 @@ class Training:
             self.run.course.schedules_itself = True
         self._catch_up()
         flags = self.wishes
-        first = True
         while not flags and not self._is_over:
             flags = self._step()
-            if first:
-                self.on_first_step()
-                first = False
+            self._note_first_step()
         return 0 if self._is_over else flags
 
     def save_last(self) -> int | None:
@@ -138,7 +136,7 @@ class Training:
         dist, run = self.dist, self.run
         parts = self.source.at(self.state.step, dist)
         data_s = time.perf_counter() - began_s
-        lr = _lr_of(self.state)
+        lr = lr_of(self.state)
         self._places = scheduling.places(self.state.scheduler)
         flags = self.flags() | ENOUGH * run.course.asked_to_end
         self.strategy.refresh(run.state)
@@ -153,7 +151,7 @@ class Training:
         if self._own_loss is not None:
             run.course.own_loss = self._own_loss
         if not self._scheduler_moved():
-            lr = _lr_of(self.state)
+            lr = lr_of(self.state)
         self._complete(parts[0], totals)
         returned, stop = take_stop(returned)
         self._take_word(stop=stop, flags=totals.flags)
@@ -162,23 +160,14 @@ class Training:
         throughput = parts[0].batch_samples / step_time
         speed = {"lr": lr, "step_time": step_time, "throughput": throughput}
         self._tell_of_step(totals, returned, parts[-1].samples, speed)
-        done_s = time.perf_counter()
-        asked = totals.save_request > self.answered
-        ends = bool(totals.flags) or self._is_over
-        self.strategy.after_step(run, lasting=ends or self._save_is_due(asked=asked))
-        if self._evaluation_is_due():
-            self._evaluate()
-        self.answered = max(self.answered, totals.save_request)
-        if not totals.flags and not self._is_over:
-            self._save_if_due(busy=dist.busy, any_busy=totals.any_busy, asked=asked)
-        self.clock.saw_pause(time.perf_counter() - done_s)
+        self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
         return totals.flags
 
     def _complete(self, part: LocalBatch, totals: StepTotals) -> None:
         """Bring the run to the end of a step of which ``part`` was one; needs no other rank."""
         run, state = self.run, self.state
         state.step, state.epoch = state.step + 1, part.epoch
-        self._move_scheduler(totals.loss)
+        self._move_scheduler(totals.loss, state.step - 1)
         if self.source.has_ids:
             run.ledger = advance(run.ledger, state.step, totals.ids)
         run.data = dict(self.source.values())
@@ -197,11 +186,14 @@ class Training:
             self._own_loss = metrics.add_returned(self.dist, samples, self.run.course.own_loss)
         finally:
             self.run.note(metrics.values)
-            values = metrics.values | speed
-            for name, size_bytes in self._meter.step().items():
-                if len(values) < MAX_METRIC_NAMES:  # the user's own come first
-                    values.setdefault(name, size_bytes)
+            values = self._with_bytes(metrics.values | speed)
             self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
+
+    def _with_bytes(self, values: dict[str, float]) -> dict[str, float]:
+        for name, size_bytes in self._meter.step().items():
+            if len(values) < MAX_METRIC_NAMES:  # the user's own come first
+                values.setdefault(name, size_bytes)
+        return values
 
     def _ready(self) -> int | None:
         """The newest request that this rank could answer after the present step; None while its last shard is written."""
@@ -217,11 +209,11 @@ class Training:
         """Whether the user's code has stepped the scheduler since the step began."""
         return scheduling.places(self.state.scheduler) != self._places
 
-    def _move_scheduler(self, loss: float) -> None:
+    def _move_scheduler(self, loss: float, steps_before: int) -> None:
         """Step the scheduler, unless the user's code does."""
         state, course = self.state, self.run.course
         if self._scheduler_moved():
-            self._leave_scheduler(state.step - 1)
+            self._leave_scheduler(steps_before)
             scheduling.check_knows_enough(state.scheduler, self.dist.shards.count)
         elif not course.schedules_itself:
             lr_schedule.advance(state.scheduler, loss)
@@ -251,19 +243,45 @@ class Training:
         course, step = self.run.course, self.state.step
         course.asked_to_end |= stop
         if stop and self.dist.world_size == 1:
-            course.ended = _said_in("train_step", step)
+            course.ended = said_in("train_step", step)
         elif flags & ENOUGH:  # a train_step without dist.backward, which nobody could withdraw
-            course.ended = _said_in("train_step", step - 1)
+            course.ended = said_in("train_step", step - 1)
 
     def _withdraw(self) -> None:
         """Abandon the current step, which has changed no parameter: the run was over before it."""
         self.dist.roll_back(self.state)
         self.answered = max(self.answered, self.dist.end_step(self.state).save_request)
         self.run.course.asked_to_end = True
-        self._withdrew = _said_in("train_step", self.state.step)
+        self._withdrew = said_in("train_step", self.state.step)
         self._evaluate()
 
     # --- between steps -----------------------------------------------------------------------------------------
+
+    @property
+    def _met_before(self) -> int:
+        """The step boundary before this one at which the ranks could evaluate and save."""
+        return self.state.step - 1
+
+    def _has_reached(self, every_n_steps: int) -> bool:
+        return self.state.step // every_n_steps > self._met_before // every_n_steps
+
+    def _follow_up(self, flags: int, save_request: int, *, busy: bool, any_busy: bool) -> None:
+        """Do what is due after a step that all ranks have completed."""
+        began_s = time.perf_counter()
+        asked = save_request > self.answered
+        ends = bool(flags) or self._is_over
+        self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
+        if self._evaluation_is_due():
+            self._evaluate()
+        self.answered = max(self.answered, save_request)
+        if not flags and not self._is_over:
+            self._save_if_due(busy=busy, any_busy=any_busy, asked=asked)
+        self.clock.saw_pause(time.perf_counter() - began_s)
+
+    def _note_first_step(self) -> None:
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.on_first_step()
 
     def _catch_up(self) -> None:
         """Redo the follow-up work of the step that the generation starts from, which may have been
@@ -280,10 +298,10 @@ class Training:
         if self._is_over:
             return True
         if every is not None:
-            return step % every == 0
+            return self._has_reached(every)
         if self.source.batches_per_epoch:
-            return self.source.cursor(step).batch == 0
-        return self.run.course.epoch_step == step
+            return self.source.cursor(step).batch < step - self._met_before
+        return self.run.course.epoch_step > self._met_before
 
     def _evaluate(self) -> None:
         """Evaluate once after a step, however often it was interrupted."""
@@ -336,7 +354,7 @@ class Training:
         # not split the ranks.
         told = self.dist.all_gather([stop, value is not None, value or 0.0])
         _, has_value, value = told[0]
-        ended = _said_in("evaluate", self.state.step) if any(row[0] for row in told) else ""
+        ended = said_in("evaluate", self.state.step) if any(row[0] for row in told) else ""
         if rule is not None and not has_value and not so_far.has_begun:
             raise early_stopping.missing_metric(rule, found, self.dist.rank)
         if rule is None or not has_value:
@@ -346,7 +364,7 @@ class Training:
 
     def _save_is_due(self, *, asked: bool) -> bool:
         every = self.adapter.spec.checkpointing.every_n_steps
-        return self.checkpointer is not None and (asked or self.state.step % every == 0)
+        return self.checkpointer is not None and (asked or self._has_reached(every))
 
     def _save_if_due(self, *, busy: bool, any_busy: bool, asked: bool = False) -> None:
         """Save this step if due. If a rank is still busy, the checkpoint could not be completed, so
@@ -368,11 +386,11 @@ class Training:
         self.link.progress(self.position(), records)
 
 
-def _lr_of(state: TrainState) -> float:
+def lr_of(state: TrainState) -> float:
     """Learning rate of the first group of the first optimizer."""
     first = next(iter(optimizers_of(state).values()))
     return float(first.param_groups[0]["lr"])
 
 
-def _said_in(method: str, step: int) -> str:
+def said_in(method: str, step: int) -> str:
     return f"{method} asked to stop after step {step}"

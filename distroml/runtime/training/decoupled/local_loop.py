@@ -44,7 +44,7 @@ class LocalTraining(DecoupledTraining):
     @property
     def _met_before(self) -> int:
         every = self.adapter.spec.distributed.sync_every_n_steps
-        return (self.state.step - 1) // every * every
+        return max(0, self.state.step - 1) // every * every
 
     def _advance(self) -> tuple[Requests, Requests]:
         first = self.state.step

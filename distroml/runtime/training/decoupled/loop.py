@@ -154,7 +154,8 @@ class DecoupledTraining(Training):
         run.note(values)
         throughput = sum(one.samples for one in shards) / step_s
         speed = {"lr": tentative.lr, "step_time": step_s, "throughput": throughput}
-        self._tell(MetricRecord(step, tentative.epoch, tentative.ended_at, values | speed))
+        values = self._with_bytes(values | speed)
+        self._tell(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
 
     def _go_back_to(self, step: int) -> None:
         """Put the place in the run back to the last step that was accepted."""
