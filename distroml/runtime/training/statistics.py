@@ -48,7 +48,7 @@ class RunningStatistics:
     def _follow(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules, self._counts = modules, _counts(modules)
         # widest first, so that each lies at a multiple of its own size among the packed bytes
-        self._buffers = sorted(_buffers_of(modules), key=lambda one: -one.first.element_size())
+        self._buffers = sorted(buffers_of(modules), key=lambda one: -one.first.element_size())
         self._extra = [one for one in modules.values() if _has_extra_state(one)]
         self.size_bytes = sum(buffer.nbytes for buffer in self._buffers)
         """Packed size of one shard's statistics."""
@@ -147,7 +147,8 @@ class _Buffer:
         self.module._buffers[self.name] = self.first
 
 
-def _buffers_of(modules: Mapping[str, nn.Module]) -> Iterator[_Buffer]:
+def buffers_of(modules: Mapping[str, nn.Module]) -> Iterator[_Buffer]:
+    """Those that count as running statistics."""
     for prefix, module in modules.items():
         for name, tensor in module._buffers.items():
             if tensor is None or not tensor.nbytes:
