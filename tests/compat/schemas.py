@@ -91,6 +91,8 @@ class Schemas:
             if name in fields:
                 yield from self.written(field, fields[name], here)
                 was, now = field.get("default"), fields[name].get("default")
+                if was and isinstance(was, dict) and isinstance(now, dict):
+                    now = {key: now[key] for key in was if key in now}  # a section may gain fields
                 if was != now and name not in {*old.get("required", ()), *new.get("required", ())}:
                     yield f"{here}: the default was {was!r} and is {now!r}"
             elif not others:

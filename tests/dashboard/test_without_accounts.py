@@ -92,6 +92,15 @@ async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab
     await expect(tab.rows("Result", "accuracy")).to_contain_text("0.97")
 
 
+async def test_a_sharded_job_shows_who_holds_its_pieces(api: Api, tab: Tab) -> None:
+    job_id = api.node.submit(resources={"workers": 2}, distributed={"strategy": "fsdp"})
+    api.node.run(job_id)
+    await follow(tab, api.base, job_id)
+    await tab.shows("strategy fsdp")
+    await tab.shows("all copies on node a")
+    await expect(tab.rows("Workers", "0, 1")).to_have_count(2)
+
+
 async def test_each_of_many_metrics_has_its_curve(api: Api, tab: Tab) -> None:
     job_id = running(api.node)
     values = {f"class_{number}": 0.5 for number in range(MAX_METRIC_NAMES)} | {
