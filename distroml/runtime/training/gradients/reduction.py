@@ -3,7 +3,8 @@
 Every element is added as ((shard 0 + shard 1) + shard 2) + …, whoever holds which shard and however the elements lie
 in buckets; an all-reduce promises neither. Large buckets: all_to_all gives each rank its part of every shard, it
 adds them, all_gather spreads the sums. Small ones: everybody gets everything and adds it itself, in one exchange
-instead of two. Ranks that are all on one host add large ones up in shared memory (``host_sum``).
+instead of two. Ranks that are all on one host add large ones up in shared memory (``host_sum``); on several
+hosts they may do it host by host (``sum_choice``).
 
 ``FastSum`` trades bitwise reproducibility for speed: a rank adds its own shards first and sends
 their sum, however many there are, and buckets that are too large for all_to_all are all-reduced.
@@ -11,13 +12,13 @@ their sum, however many there are, and buckets that are too large for all_to_all
 
 from __future__ import annotations
 
-from typing import Protocol
-
 import torch
 from torch import Tensor
 
 from distroml.runtime.training.gradients.buckets import BUCKET_BYTES, Bucket
 from distroml.runtime.training.gradients.host_sum import HostSum
+from distroml.runtime.training.gradients.sum_choice import SumChoice
+from distroml.runtime.training.group.collectives import Group
 from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
@@ -29,16 +30,8 @@ HALF = (torch.float16, torch.bfloat16)
 """Types that are added up in single precision and rounded once, as one process would do it."""
 
 
-class Line(Protocol):
-    """The transport for buckets: a generation's ``RankGroup`` or ``DeviceGroup``."""
-
-    def all_to_all(
-        self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
-    ) -> None: ...
-
-    def all_gather_into(self, output: Tensor, copies: Tensor) -> None: ...
-
-    def all_reduce(self, values: Tensor) -> None: ...
+Line = Group
+"""The transport for buckets: a generation's ``RankGroup`` or ``DeviceGroup``, or a subgroup of one."""
 
 
 class OrderedSum:
@@ -52,6 +45,7 @@ class OrderedSum:
         """The sums of the buckets that go through shared memory."""
         self._is_apart = not isinstance(line, RankGroup)
         """Whether the ranks are known to share no memory."""
+        self._between_hosts = SumChoice(line, shards)
 
     def reduce(self, bucket: Bucket) -> None:
         """Leave the sum in the first row of ``bucket``.
@@ -64,7 +58,7 @@ class OrderedSum:
         elif bucket.size_bytes <= SMALL_BYTES:
             self._reduce_small(bucket)
         elif not self.reduce_on_host(bucket):
-            self._reduce_large(bucket)
+            self._between_hosts.reduce(bucket, self._reduce_large)
 
     def reduce_on_host(self, bucket: Bucket) -> bool:
         """Add up in memory that all ranks share; False where there is none."""

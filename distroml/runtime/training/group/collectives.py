@@ -59,6 +59,8 @@ class Group(ABC):
 
     rank: int
     world_size: int
+    host = ""
+    """The address at which this rank listens."""
     _number = 0
     _channel = ""
 
@@ -207,6 +209,7 @@ class SubGroup(Group):
             )
         self._parent, self._members, self._channel = parent, tuple(members), channel
         self.rank, self.world_size = self._members.index(parent.rank), len(members)
+        self.host = parent.host
         self._number = zlib.crc32(repr((self.ranks, channel)).encode())
 
     @property
@@ -232,10 +235,14 @@ class SubGroup(Group):
         )
 
 
+def summing_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Half precision is added up in single precision and rounded once, at the end."""
+    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+
+
 def reduced(rows: Tensor, op: str) -> Tensor:
-    """((row 0 op row 1) op row 2) and so on. Half precision is rounded once, at the end."""
-    is_half = rows.dtype in (torch.float16, torch.bfloat16)
-    total = rows[0].to(torch.float32 if is_half else rows.dtype, copy=True)
+    """((row 0 op row 1) op row 2) and so on."""
+    total = rows[0].to(summing_dtype(rows.dtype), copy=True)
     for row in rows[1:]:
         REDUCTIONS[op](total, row, out=total)
     if op == "mean":

@@ -43,7 +43,7 @@ class DeviceGroup(Group):
 
     def __init__(self, group: RankGroup, device: torch.device) -> None:
         self._group, self._device = group, device
-        self.rank, self.world_size = group.rank, group.world_size
+        self.rank, self.world_size, self.host = group.rank, group.world_size, group.host
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.Lock()
         self._aborted = False

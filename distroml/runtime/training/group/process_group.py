@@ -55,6 +55,7 @@ class RankGroup(Group):
         """What ended it: the first collective that failed, or the reason of the abort."""
         self.broken_at: float | None = None
         """Unix seconds."""
+        self.is_closed = False
         self.traffic = Traffic()
         self.sent_to = [0] * world_size
         """Bytes that this rank has handed to each other one, in whichever way; without the headers of protocols."""
@@ -62,7 +63,7 @@ class RankGroup(Group):
         """The same ranks' GPUs, once they are connected."""
         self.on_abort: Callable[[str], None] = lambda reason: None
         """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
-        self._host = host
+        self.host = host
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.RLock()
         self._pending: set[Operation] = set()
@@ -102,7 +103,7 @@ class RankGroup(Group):
     def _build(self) -> None:
         try:
             options = c10d.ProcessGroupGloo._Options()
-            options._devices = [c10d.ProcessGroupGloo.create_device(hostname=self._host)]
+            options._devices = [c10d.ProcessGroupGloo.create_device(hostname=self.host)]
             options._timeout = timedelta(seconds=COLLECTIVE_TIMEOUT_S)
             options._threads = GLOO_THREADS
             backend = c10d.ProcessGroupGloo(self.store, self.rank, self.world_size, options)
@@ -184,7 +185,7 @@ class RankGroup(Group):
     def close(self) -> None:
         """Give the group up. Its destructor may block for long, so it is left to a thread."""
         self.abort(f"generation {self.generation} was left")
-        self.device_group = None
+        self.is_closed, self.device_group = True, None
         handle, self._handle = self._handle, None
         if handle is not None:
             _bury(handle)

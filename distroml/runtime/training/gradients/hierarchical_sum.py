@@ -1,0 +1,132 @@
+"""The sum within each host and then between hosts, with the bits of the sum in shard order.
+
+Sums of hosts that are added afterwards would round differently. So one running sum goes from host to host, each adds its
+shards to it, and the result goes back. It is cut into stripes, so that all ranks of a host share the work, and these into
+blocks, so that all links are busy at once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.gradients.buckets import Bucket
+from distroml.runtime.training.group.collectives import TAGS, Group, summing_dtype
+from distroml.runtime.training.group.topology import Topology
+
+BLOCK_BYTES = 512 * 1024
+MAX_BLOCKS = 32
+TAG = TAGS - 1
+"""Its own, since it runs in a thread beside the backward pass."""
+
+
+@dataclass
+class _Stripe:
+    """A stripe that this rank adds up for its host, with each tensor in blocks."""
+
+    number: int
+    shards: dict[int, tuple[Tensor, ...]]
+    running: tuple[Tensor, ...]
+    total: tuple[Tensor, ...]
+
+
+class HierarchicalSum:
+    """Reduces buckets, one at a time."""
+
+    def __init__(self, group: Group, topology: Topology) -> None:
+        self._group, self._topology = group, topology
+        self._stripes = max(map(len, topology.hosts))
+        self._adders = [_adder(topology.neighbours, stripe) for stripe in range(self._stripes)]
+        self._mine = [stripe for stripe, rank in enumerate(self._adders) if rank == group.rank]
+        self._stops = [i for i, stop in enumerate(topology.way) if group.rank in stop.ranks]
+        self._scratch: dict[tuple[int, int | None, torch.dtype], Tensor] = {}
+
+    def reduce(self, bucket: Bucket) -> None:
+        """Leave the sum in the first row of ``bucket``.
+
+        Raises:
+            CollectiveBroken: a rank is gone.
+        """
+        rows = bucket.rows[: len(self._topology.shards.mine), : bucket.count]
+        totals = rows[0].tensor_split(self._stripes)
+        blocks = min(MAX_BLOCKS, -(-totals[0].nbytes // BLOCK_BYTES))
+        stripes = [
+            _Stripe(
+                number,
+                {shard: values.tensor_split(blocks) for shard, values in shards.items()},
+                self._memory(number, None, totals[number]).tensor_split(blocks),
+                totals[number].tensor_split(blocks),
+            )
+            for number, shards in self._collect(rows).items()
+        ]
+        for turn in range(self._stops[0] - 1, self._stops[-1] + blocks):
+            self._take_turn(turn, stripes, range(blocks))
+        self._spread(totals)
+
+    def _collect(self, rows: Tensor) -> dict[int, dict[int, Tensor]]:
+        """For each stripe of this rank, that stripe of each shard of its host."""
+        shards, cut = self._topology.shards, rows.tensor_split(self._stripes, dim=1)
+        owners = {one: rank for rank in self._topology.neighbours for one in shards.of_rank(rank)}
+        came = {
+            stripe: {shard: self._memory(stripe, shard, cut[stripe][0]) for shard in owners}
+            for stripe in self._mine
+        }
+        self._group.transfer(
+            [(row, rank) for stripe, rank in enumerate(self._adders) for row in cut[stripe]],
+            [(came[stripe][shard], rank) for stripe in came for shard, rank in owners.items()],
+            TAG,
+        )
+        return came
+
+    def _take_turn(self, turn: int, stripes: list[_Stripe], blocks: range) -> None:
+        """Block b is at stop s in turn b + s: add to the blocks that are here, hand them on, and take the next ones."""
+        way = self._topology.way
+        sends, receives = [], []
+        for stop in self._stops:
+            block = turn - stop
+            for stripe in stripes:
+                if block in blocks:
+                    self._add(stripe, stop, block)
+                if block in blocks and stop + 1 < len(way):
+                    to = _adder(way[stop + 1].ranks, stripe.number)
+                    sends.append((self._leaving(stripe, stop)[block], to))
+                if block + 1 in blocks and stop > 0:
+                    source = _adder(way[stop - 1].ranks, stripe.number)
+                    receives.append((self._leaving(stripe, stop - 1)[block + 1], source))
+        self._group.transfer(sends, receives, TAG)
+
+    def _add(self, stripe: _Stripe, stop: int, block: int) -> None:
+        running = stripe.running[block]
+        for shard in self._topology.way[stop].shards:
+            if shard == 0:
+                running.copy_(stripe.shards[shard][block])
+            else:
+                running.add_(stripe.shards[shard][block])
+        if stop == self._topology.last_adding:
+            stripe.total[block].copy_(running)
+
+    def _leaving(self, stripe: _Stripe, stop: int) -> tuple[Tensor, ...]:
+        return stripe.running if stop < self._topology.last_adding else stripe.total
+
+    def _spread(self, totals: tuple[Tensor, ...]) -> None:
+        others = [rank for rank in self._topology.neighbours if rank != self._group.rank]
+        self._group.transfer(
+            [(totals[stripe], rank) for stripe in self._mine for rank in others],
+            [(totals[stripe], rank) for stripe, rank in enumerate(self._adders) if rank in others],
+            TAG,
+        )
+
+    def _memory(self, stripe: int, shard: int | None, like: Tensor) -> Tensor:
+        """For a stripe of a shard, or (None) of the running sum. All buckets use the same."""
+        dtype = summing_dtype(like.dtype) if shard is None else like.dtype
+        key = (stripe, shard, dtype)
+        if key not in self._scratch or len(self._scratch[key]) < len(like):
+            self._scratch[key] = torch.empty_like(like, dtype=dtype)
+        return self._scratch[key][: len(like)]
+
+
+def _adder(ranks: list[int], stripe: int) -> int:
+    """The one among the ranks of a host that adds up a stripe."""
+    return ranks[stripe % len(ranks)]

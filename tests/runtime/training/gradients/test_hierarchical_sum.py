@@ -1,0 +1,100 @@
+"""Sums host by host: their bits, their bytes, and when they are chosen. Hosts are letters, one for each rank."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from distroml.runtime.training.gradients import hierarchical_sum, sum_choice
+from distroml.runtime.training.gradients.buckets import Bucket
+from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
+from distroml.runtime.training.gradients.reduction import OrderedSum
+from distroml.runtime.training.gradients.sum_choice import MEASURE_AFTER, TRIALS, Cost, choose
+from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.group.topology import Topology
+from tests.runtime.worker.rank_threads import run_ranks
+
+ELEMENTS = 72_000
+
+
+def bucket_of(shards: LogicalShards, elements: int, dtype: torch.dtype = torch.float32) -> Bucket:
+    parameter = nn.Parameter(torch.zeros(elements - 1, dtype=dtype))
+    return Bucket([parameter], len(shards.mine), shards.count)
+
+
+def check_sum(adder: OrderedSum | HierarchicalSum, bucket: Bucket, shards: LogicalShards) -> None:
+    rows = torch.randn(shards.count, bucket.count, generator=torch.Generator().manual_seed(0))
+    rows = rows.to(bucket.rows.dtype)
+    bucket.rows[:, : bucket.count] = rows[list(shards.mine)]
+    adder.reduce(bucket)
+    assert torch.equal(
+        bucket.rows[0, : bucket.count], sum(rows[1:], rows[0].float()).to(rows.dtype)
+    )
+
+
+def sent_abroad(group: RankGroup, hosts: str) -> int:
+    return sum(size for rank, size in enumerate(group.sent_to) if hosts[rank] != hosts[group.rank])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    ("hosts", "count"), [("aabb", 4), ("aaabcc", 6), ("abab", 4), ("abca", 7), ("ab", 5)]
+)
+def test_the_bits_are_those_of_shard_order_and_the_bytes_as_told(
+    hosts: str, count: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hierarchical_sum, "BLOCK_BYTES", 300)
+    sizes = (2, 1001, 500)
+
+    def work(group: RankGroup) -> int:
+        shards = LogicalShards(count, group.rank, len(hosts))
+        adder = HierarchicalSum(group, Topology(hosts, shards))
+        for size in sizes:
+            check_sum(adder, bucket_of(shards, size, dtype), shards)
+        return sent_abroad(group, hosts)
+
+    topology = Topology(hosts, LogicalShards(count, 0, len(hosts)))
+    told = topology.hierarchical_bytes(dtype.itemsize * sum(sizes), 4 * sum(sizes))
+    assert sum(run_ranks(len(hosts), work)) == told
+
+
+@pytest.mark.parametrize(
+    ("hosts", "tolerance", "copies", "said"),
+    [
+        ("aabb", float("inf"), 2, "hierarchical: the largest bucket takes"),
+        ("aabb", 0, 4, "1.2 MB between hosts; hierarchically"),
+        ("abc", float("inf"), 4, "would save no bytes"),
+    ],
+)
+def test_all_ranks_choose_alike_after_their_first_steps(
+    hosts: str, tolerance: float, copies: int, said: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(sum_choice, "say", lines.append)
+    monkeypatch.setattr(sum_choice, "TOLERANCE", tolerance)
+
+    def work(group: RankGroup) -> list[int]:
+        group.host = hosts[group.rank]
+        shards = LogicalShards(len(hosts), group.rank, len(hosts))
+        adder = OrderedSum(group.sub(group.ranks), shards)  # a subgroup shares no memory
+        buckets = [bucket_of(shards, ELEMENTS + more) for more in (-12, 12)]
+        sent = [0]
+        for _ in range(MEASURE_AFTER + 2 * TRIALS + 1):
+            for bucket in buckets:
+                check_sum(adder, bucket, shards)
+            sent.append(sent_abroad(group, hosts))
+        return sent
+
+    by_step = torch.tensor(run_ranks(len(hosts), work)).sum(0).diff().tolist()
+    gradient_bytes = 2 * 4 * ELEMENTS
+    assert by_step[:MEASURE_AFTER] == [4 * gradient_bytes] * MEASURE_AFTER
+    assert by_step[-1] == copies * gradient_bytes
+    (line,) = lines
+    assert said in line
+
+
+@pytest.mark.parametrize(("time_s", "is_chosen"), [(0.5, True), (1.05, True), (1.5, False)])
+def test_fewer_bytes_win_unless_they_are_clearly_slower(time_s: float, is_chosen: bool) -> None:
+    assert choose(Cost(1.0, 200), Cost(time_s, 100))[0] is is_chosen
