@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from distroml.runtime.elastic.run import elastic as elastic
     from distroml.runtime.script.telling import log as log
     from distroml.runtime.training.adapter import FrameworkAdapter as FrameworkAdapter
+    from distroml.runtime.training.group.launched import communicator as communicator
     from distroml.runtime.training.group.rendezvous import CollectiveBroken as CollectiveBroken
     from distroml.runtime.training.state.checkpoint_manager import (
         CheckpointManager as CheckpointManager,
@@ -43,6 +44,7 @@ _LAZY = {
     "TrainingOrchestrator": "distroml.external.orchestrator",
     "WorkerFenced": "distroml.errors",
     "WorkerLost": "distroml.errors",
+    "communicator": "distroml.runtime.training.group.launched",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
@@ -63,6 +65,7 @@ __all__ = [
     "WorkerFenced",
     "WorkerLost",
     "__version__",
+    "communicator",
     "elastic",
     "log",
     "submit",

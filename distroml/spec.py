@@ -103,7 +103,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(
             ge=0,
             le=16,
-            description="leave it at 0: each worker has a GPU of its own where distributed.backend is nccl",
+            description="0 or 1. Each worker has a GPU of its own if this is 1 or distributed.backend is nccl",
         ),
     ] = 0
     nodes: Annotated[
@@ -452,6 +452,11 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     params: Params = {}
     webhook: WebhookUrl | None = None
     tracking: Tracking | None = None
+
+    @property
+    def backend(self) -> str:
+        """What connects an adapter's workers. A GPU per worker and ``nccl`` are two ways to say the same."""
+        return "nccl" if self.resources.gpus_per_worker else self.distributed.backend
 
     @property
     def saves(self) -> bool:

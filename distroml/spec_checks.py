@@ -27,7 +27,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "distributed.strategy": ((*STRATEGIES, *ALIASES), ()),
     "distributed.schedule": (SCHEDULES, ()),
     "compression.method": (tuple(METHODS), ()),
-    "distributed.backend": (("gloo", "nccl"), ("mpi",)),
+    "distributed.backend": (("gloo", "nccl"), ()),
     "distributed.reduction": (("deterministic", "fast"), ()),
     "hyperparameters.optimizer": (("adam", "adamw", "sgd"), ()),
     "checkpointing.best_is": (("min", "max"), ()),
@@ -101,6 +101,7 @@ def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
     check_script(spec)
     check_tracking(spec.tracking)
+    _check_backend(spec)
     for path, (available, planned) in _CHOICES.items():
         if spec.entrypoint is not None and path in ("model", "dataset"):
             continue
@@ -111,11 +112,6 @@ def check(spec: JobSpec) -> None:
         _check_store(spec)
         _check_workers(spec)
         return
-    if spec.resources.gpus_per_worker:
-        raise NotBuilt(
-            "resources.gpus_per_worker must be 0; for a GPU per worker set distributed.backend to nccl.",
-            field="resources.gpus_per_worker",
-        )
     _check_store(spec)
     _check_batch(spec)
     _check_finite("model_options", spec.model_options)
@@ -217,6 +213,21 @@ def _value_at(spec: JobSpec, path: str) -> str | None:
         if value is None:
             return None
     return str(value)
+
+
+def _check_backend(spec: JobSpec) -> None:
+    if spec.distributed.backend == "mpi":
+        raise NotBuilt(
+            "distributed.backend 'mpi' is not available for jobs: MPI cannot replace a worker that is lost. Use gloo or "
+            "nccl. A program that mpirun starts gets the calls of dist on MPI from distroml.communicator().",
+            field="distributed.backend",
+        )
+    if (gpus := spec.resources.gpus_per_worker) > 1:
+        raise NotBuilt(
+            f"resources.gpus_per_worker must be 0 or 1. For {gpus * spec.resources.workers} GPUs, ask for as many "
+            "resources.workers; distributed.strategy spreads a model over them.",
+            field="resources.gpus_per_worker",
+        )
 
 
 def _check_choice(

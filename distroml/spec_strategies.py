@@ -75,9 +75,12 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """How the ranks work together."""
 
     strategy: Annotated[str, Meta(description=", ".join(STRATEGIES))] = "data_parallel"
-    backend: Annotated[str, Meta(description="gloo, or nccl: each worker has a GPU of its own")] = (
-        "gloo"
-    )
+    backend: Annotated[
+        str,
+        Meta(
+            description="gloo or nccl. Each worker has a GPU of its own, and NCCL connects them, if this is nccl or resources.gpus_per_worker is 1"
+        ),
+    ] = "gloo"
     reduction: Annotated[
         str,
         Meta(

@@ -42,7 +42,7 @@ _NOTHING: Final = Usage()
 def takes_gpus(spec: JobSpec) -> bool:
     """Whether each of its workers counts as a GPU. Those of a script do if it names GPUs."""
     if spec.script is None:
-        return spec.distributed.backend == "nccl"
+        return spec.backend == "nccl"
     return VISIBLE_GPUS in spec.secrets or str(spec.env.get(VISIBLE_GPUS, "")) not in ("", "-1")
 
 

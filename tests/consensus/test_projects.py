@@ -97,6 +97,7 @@ def test_the_number_of_projects_is_bounded() -> None:
         ({"running_jobs": 0}, {}, "a quota of 0 running jobs"),
         ({"gpus": 0}, {}, ""),
         ({"gpus": 1}, {"distributed": Distributed(backend="nccl")}, "a quota of 1 GPU"),
+        ({"gpus": 1}, {"resources": Resources(workers=2, gpus_per_worker=1)}, "a quota of 1 GPU"),
         ({"gpus": 0}, {"script": "python a.py"}, ""),
         ({"gpus": 1}, {"script": "python a.py", "env": {"CUDA_VISIBLE_DEVICES": 0}}, "1 GPU"),
         ({"gpus": 1}, {"script": "python a.py", "secrets": ("CUDA_VISIBLE_DEVICES",)}, "1 GPU"),

@@ -120,8 +120,10 @@ class Dist(Exchanges):
         device: torch.device = CPU,
     ) -> None:
         count = logical_shards or group.world_size
-        super().__init__(group, LogicalShards(count, group.rank, group.world_size), meetings)
-        self.local_rank, self.device = local_rank, device
+        super().__init__(
+            group, LogicalShards(count, group.rank, group.world_size), meetings, device
+        )
+        self.local_rank = local_rank
         self.shard = self.shards.mine[0]
         self.step = 0
         self.epoch = 0

@@ -18,6 +18,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_d
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.builtin import load_adapter
 from distroml.runtime.training.group.device import prepare_device
+from distroml.runtime.training.group.launched import is_adapter
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.own_generators import generators_of_module
 from distroml.runtime.training.state.seeding import (
@@ -86,8 +87,9 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     seed = plan.spec.seed
     key_unseeded_generators()
     seed_all(seed, "adapter")
+    is_adapter.set()
     adapter = load_adapter(plan.spec)
-    adapter.device = prepare_device(plan.spec.distributed.backend)
+    adapter.device = prepare_device(plan.spec.backend)
     adapter.init_distributed(plan)
     found = {name: generators_of_module(one) for name, one in loaded().modules.items()}
     keep_generators(adapter=adapter, modules={name: one for name, one in found.items() if one})

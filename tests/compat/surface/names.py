@@ -27,7 +27,7 @@ CATCHABLE = ("builtins", "distroml.errors")
 """Where classes of errors are from that people name in ``except``."""
 CALLED = frozenset({"__enter__", "__aenter__"})
 """Names with underscores that users call all the same."""
-_OVERLOADED_LATER = {"CheckpointManager.save_async"}
+_OVERLOADED_LATER = {"CheckpointManager.save_async", "Communicator.all_gather"}
 """Their first overload is what was recorded; the others return something else only for new kinds of arguments."""
 
 NOT_FOR_USERS = {
@@ -35,9 +35,12 @@ NOT_FOR_USERS = {
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
     "is_concluded is_halfway least_samples roll_back shards waited_s",
     "FrameworkAdapter": "trained_beside",
-    "JobSpec": "saves",
+    "Exchanges": "before_exchange",
+    "Group": "all_gather_parts all_reduce_in_order host on post ranks recv recv_async reduce_scatter send send_async sub transfer",
+    "JobSpec": "backend saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close enter "
-    "generation leave on_abort open store waiting",
+    "generation leave on_abort open store waiting "
+    "bytes_sent count_parts count_ring count_sent device_group is_closed sent_to traffic",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",
     "WorkerPlan": "blob_dir control_path environments_dir join run_dir secrets secrets_dir stores",
 }

@@ -22,10 +22,11 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, InvalidSpec
 
 CPU = torch.device("cpu")
 NCCL = "nccl"
+DRIVER = Path("/dev/nvidiactl")
 CLAIM_TIMEOUT_S = 30.0
 """A process that was killed keeps its GPU for as long as the driver needs to clean up."""
 CLAIM_POLL_S = 0.05
@@ -45,16 +46,18 @@ def prepare_device(backend: str) -> torch.device:
     """The device of this process from now on.
 
     Raises:
-        DistroMLError: there is no GPU, none is free, or this torch cannot use NCCL.
+        InvalidSpec: the node is not made for GPUs, so that trying again cannot help.
+        DistroMLError: its GPUs do not answer, or none is free.
     """
     if backend != NCCL:
         return CPU
     gpus, has_nccl = torch.cuda.device_count(), c10d.is_nccl_available()
     if not torch.cuda.is_available() or not has_nccl:
-        raise DistroMLError(
-            "distributed.backend is nccl, and on this node torch "
+        kind = DistroMLError if has_nccl and DRIVER.exists() else InvalidSpec
+        raise kind(
+            "resources.gpus_per_worker is 1 or distributed.backend is nccl, and on this node torch "
             f"{torch.__version__} finds {gpus} GPUs and has {'' if has_nccl else 'no '}NCCL; start the node "
-            "without slots, install a CUDA build of torch there, or use gloo."
+            "without slots, install a CUDA build of torch there, or leave out both fields."
         )
     settle_environment(os.environ)
     names = [str(torch.cuda.get_device_properties(i).uuid) for i in range(gpus)]

@@ -10,6 +10,8 @@ import torch
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.meetings import NotMet
+from distroml.runtime.training.group.communicator import Communicator
+from distroml.runtime.training.group.device import CPU
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
 
@@ -19,18 +21,24 @@ if TYPE_CHECKING:
 MAX_BARRIER_NAME_CHARS = 100
 
 
-class Exchanges:
+class Exchanges(Communicator):
     """The part of ``Dist`` that waits for other ranks.
 
     Args:
         meetings: the way through the control plane; None: there is no agent.
     """
 
+    _group: RankGroup
+
     def __init__(
-        self, group: RankGroup, shards: LogicalShards, meetings: Meetings | None = None
+        self,
+        group: RankGroup,
+        shards: LogicalShards,
+        meetings: Meetings | None = None,
+        device: torch.device = CPU,
     ) -> None:
-        self._group, self.shards = group, shards
-        self.rank, self.world_size = group.rank, group.world_size
+        super().__init__(group, device, "gloo" if device == CPU else "nccl")
+        self.shards = shards
         self._meetings = meetings
         self.before_exchange: Callable[[], None] = lambda: None
         """For a strategy that owes other ranks something before this one may wait for them."""
@@ -52,14 +60,6 @@ class Exchanges:
         """For collectives of the adapter's own."""
         self._may_exchange("group")
         return self._group
-
-    def all_gather(self, values: Sequence[float]) -> list[list[float]]:
-        """The ``values`` (as many on each rank) of all ranks, in rank order, as float64."""
-        self._may_exchange("all_gather")
-        gathered: list[list[float]] = self._group.all_gather(
-            torch.tensor(values, dtype=torch.float64)
-        ).tolist()
-        return gathered
 
     def weighted_mean(self, means: Sequence[float], weight: float) -> list[float]:
         """Means over all ranks of per-rank ``means``, each weighing ``weight``; summed in rank order."""
@@ -113,6 +113,19 @@ class Exchanges:
             raise
         self._met += 1
         return agreed
+
+    def _gather_numbers(self, numbers: torch.Tensor) -> torch.Tensor:
+        """In one exchange: the step loop gathers numbers too."""
+        self._may_exchange("all_gather")
+        return self._group.all_gather(numbers)
+
+    def _begin(self, call: str) -> None:
+        if self._group.is_closed:
+            raise DistroMLError(
+                f"{call} was called on a dist or subgroup from before the ranks changed. Make subgroups anew each time "
+                "that set_up is called."
+            )
+        self._may_exchange(call)
 
     def _may_exchange(self, call: str) -> None:
         """Reject exchanges that would be correct only as long as no rank fails."""

@@ -93,7 +93,7 @@ class Checkpointer:
             rank=join.rank,
             world_size=join.world_size,
             strategy=spec.distributed.strategy,
-            backend=spec.distributed.backend,
+            backend=spec.backend,
         )
         own = join.checkpoint
         if own is not None and not own.directory.startswith(

@@ -27,10 +27,10 @@ from distroml.runtime.training.group.device import (
 from distroml.runtime.training.group.device_group import PREFIX, DeviceGroup
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from tests.runtime.strategies.harness import job
 from tests.runtime.training.gradients.test_sync import UNEVEN, equal, train
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.rank_threads import run_ranks
-from tests.runtime.worker.test_training import spec_of
 
 GPUS = ["GPU-a", "GPU-b"]
 CLAIM = """
@@ -86,8 +86,9 @@ def test_without_a_gpu_the_job_is_told_what_is_missing_and_where(agent: AgentStu
     with pytest.raises(DistroMLError, match=r"distributed\.backend is nccl"):
         prepare_device("nccl")
     assert prepare_device("gloo") == CPU
-    (worker,) = agent.run(spec_of(1, distributed={"backend": "nccl"}))
+    (worker,) = agent.run(job(workers=1, resources={"gpus_per_worker": 1}))
     assert worker.failure is not None
+    assert worker.failure.error.startswith("InvalidSpec: ")  # which costs no restart
     assert "distributed.backend is nccl, and on this node torch" in worker.failure.error
 
 

@@ -8,6 +8,9 @@ import pytest
 import torch
 
 from distroml.spec import JobSpec
+from distroml.spec_strategies import METHODS, STRATEGIES
+from tests.runtime.strategies.harness import Kill, job, play
+from tests.runtime.training.group.talking import ENTRYPOINT
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.test_in_place_recovery import MODELS, Run, same, series
 from tests.runtime.worker.test_training import finished, resume_from, spec_of
@@ -75,3 +78,30 @@ def test_a_rank_that_hangs_lets_its_partner_go(agent: AgentStub) -> None:
 def test_one_gpu_gives_the_bits_of_two(agent: AgentStub) -> None:
     spec = on_gpus(2, steps=50)
     same(Run(agent, spec, world_size=1).outcome(), Run(agent, spec).outcome())
+
+
+@two_gpus
+def test_all_calls_of_dist_work_and_survive_a_kill(agent: AgentStub) -> None:
+    spec = job(workers=2, entrypoint=ENTRYPOINT, resources={"gpus_per_worker": 1})
+    assert play(agent, spec, Kill(1, step=3)).digest == play(agent, spec).digest
+
+
+MESHES = {"hsdp": {"replica": 2, "shard": 2}, "hybrid": {"shard": 2, "pipeline": 2}}
+
+
+@two_gpus
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_each_strategy_keeps_its_bits_over_a_kill(agent: AgentStub, strategy: str) -> None:
+    mesh = MESHES.get(strategy)
+    if mesh and GPUS < 4:
+        pytest.skip("a mesh of two dimensions needs four GPUs")
+    spec = job(strategy, 4 if mesh else 2, distributed={"backend": "nccl", "mesh": mesh})
+    assert play(agent, spec, Kill(1, step=3)).digest == play(agent, spec).digest
+
+
+@two_gpus
+@pytest.mark.parametrize("method", METHODS)
+def test_each_compression_keeps_its_bits_over_a_kill(agent: AgentStub, method: str) -> None:
+    compression = {"enabled": True, "method": method}
+    spec = job(workers=2, distributed={"backend": "nccl"}, compression=compression)
+    assert play(agent, spec, Kill(1, step=3)).digest == play(agent, spec).digest

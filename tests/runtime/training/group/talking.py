@@ -1,0 +1,26 @@
+"""An adapter that makes all calls of ``dist``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.state.train_state import TrainState
+from tests.runtime.training.group.all_calls import check_all
+
+ENTRYPOINT = f"{__name__}:Talking"
+
+
+class Talking(BuiltinAdapter):
+    def set_up(self, dist: Dist) -> None:
+        check_all(dist)
+
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Any:
+        inputs, targets = batch
+        size = dist.world_size
+        theirs = dist.send_recv(inputs, (dist.rank + 1) % size, (dist.rank - 1) % size)
+        centre = dist.all_reduce(torch.mean(theirs, dim=0), "mean")
+        return super().train_step(state, (inputs - centre, targets), dist)
