@@ -45,7 +45,7 @@ CASES: list[tuple[str, str, bytes | None, dict[str, str], int, str, str | None]]
     ("POST", "/api/jobs", spec(resources={"workers": 1.5}), JSON, 422, "invalid-spec", "resources.workers"),
     ("POST", "/api/jobs", spec(resources=None), JSON, 422, "invalid-spec", "resources"),
     ("POST", "/api/jobs", spec(resources={"workers": 10**30}), JSON, 422, "invalid-spec", "resources.workers"),
-    ("POST", "/api/jobs", spec(resources={"gpus_per_worker": 1}), JSON, 422, "not-built", "resources.gpus_per_worker"),
+    ("POST", "/api/jobs", spec(resources={"gpus_per_worker": 2}), JSON, 422, "not-built", "resources.gpus_per_worker"),
     ("POST", "/api/jobs", b'{"seed":1,"resources":{"workers":1,"workers":2}}', JSON, 422, "invalid-spec", "resources.workers"),
     ("POST", "/api/cluster/leader", b'{"node":"a","node":"b"}', JSON, 422, "invalid-spec", "node"),
     ("POST", "/api/jobs", spec(name=""), JSON, 422, "invalid-spec", "name"),
