@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
+from distroml.runtime.layout.mesh import mesh_of
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.strategies.strategy import Strategy
 from distroml.spec import JobSpec
@@ -37,4 +38,6 @@ def _class_of(spec: JobSpec) -> str:
         return "compressed.WithErrorFeedback"
     if spec.compression.codec and spec.distributed.kind == "data_parallel":
         return "compressed.Compressed"
+    if spec.distributed.kind == "hybrid" and mesh_of(spec).pipeline == mesh_of(spec).tensor == 1:
+        return _CLASSES["hsdp"]
     return _CLASSES[spec.distributed.strategy]
