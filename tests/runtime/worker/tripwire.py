@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import Pending
+from distroml.runtime.training.group.process_group import RankGroup
 
 POLL_S = 0.01
 SLOWED_STEP_S = 0.1
 """Keeps a released rank from finishing its run before another thread has read what the test sent."""
 
 _told = json.loads(os.environ["TRIPWIRE"])
-_begin_step, _begin_exchange = Dist.begin_step, Pending.begin
+_begin_step, _begin_exchange = Dist.begin_step, RankGroup.enter
 _exchanges_left: int | None = None
 
 
@@ -54,6 +54,6 @@ def _exchange(*arguments: Any, **options: Any) -> Any:
     return _begin_exchange(*arguments, **options)
 
 
-Dist.begin_step, Pending.begin = _step, _exchange  # type: ignore[assignment, method-assign]
+Dist.begin_step, RankGroup.enter = _step, _exchange  # type: ignore[assignment, method-assign]
 sys.path.append(str(Path(__file__).parents[3]))
 Adapter = pkgutil.resolve_name(_told["entrypoint"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch.distributed as c10d
@@ -72,10 +71,10 @@ class PendingMessages(Operation):
     """Messages under way.
 
     Gloo has no future for them, and does not wake whoever waits for one that was cut off halfway. So another thread waits
-    for Gloo, and is abandoned if need be.
+    for Gloo, and is left to its timeout if need be.
     """
 
-    def __init__(self, group: RankGroup, works: Sequence[c10d.Work], waiters: Waiters) -> None:
+    def __init__(self, group: RankGroup, works: list[c10d.Work], waiters: Waiters) -> None:
         super().__init__(group, "a message")
         self._works, self._waiters = works, waiters
         self._is_watched = not works
@@ -89,6 +88,10 @@ class PendingMessages(Operation):
             self._waiters.watch(self)
         self._wait()
 
+    def release(self, error: str | None) -> None:
+        self._works.clear()  # an abandoned thread must not keep all their tensors
+        super().release(error)
+
     def block(self) -> str | None:
         """Wait for Gloo itself, and return what went wrong."""
         try:
@@ -99,7 +102,6 @@ class PendingMessages(Operation):
         return None
 
     def end(self, error: str | None) -> None:
-        self._works = ()
         self._group.leave(self, error)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from distroml.runtime.training.gradients import hierarchical_sum, sum_choice
@@ -14,6 +15,8 @@ from distroml.runtime.training.gradients.sum_choice import MEASURE_AFTER, TRIALS
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.topology import Topology
+from tests.runtime.strategies.harness import Kill, job, play
+from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.rank_threads import run_ranks
 
 ELEMENTS = 72_000
@@ -98,3 +101,14 @@ def test_all_ranks_choose_alike_after_their_first_steps(
 @pytest.mark.parametrize(("time_s", "is_chosen"), [(0.5, True), (1.05, True), (1.5, False)])
 def test_fewer_bytes_win_unless_they_are_clearly_slower(time_s: float, is_chosen: bool) -> None:
     assert choose(Cost(1.0, 200), Cost(time_s, 100))[0] is is_chosen
+
+
+def test_a_job_on_two_hosts_loses_ranks_and_ends_as_on_one(agent: AgentStub) -> None:
+    model = {"hidden": 400, "layers": 4}
+    spec = job(steps=26, model="mlp", model_options=model, checkpointing={"enabled": False})
+    apart = replace(spec, entrypoint="tests.runtime.training.gradients.two_hosts:TwoHosts")
+    kills = Kill(2, step=10, exchange=3), Kill(3, step=15, exchange=4, replace=False)
+    played = play(agent, apart, *kills)
+    assert played.digest == play(agent, spec).digest
+    assert played.steps_lost == [0, 0]
+    assert agent.log(played.ranks[0]).count("Sums between hosts are hierarchical") == 2

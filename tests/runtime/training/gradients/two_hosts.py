@@ -1,0 +1,15 @@
+"""An adapter whose workers believe that they are on two hosts with a slow link."""
+
+from __future__ import annotations
+
+from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.gradients import sum_choice
+from distroml.runtime.training.group import shared_memory
+
+
+class TwoHosts(BuiltinAdapter):
+    def set_up(self, dist: Dist) -> None:
+        dist.group.host = "ab"[dist.rank // 2]
+        shared_memory.NAME = f"host-{dist.group.host}"  # the other host's memory is not recognised
+        sum_choice.TOLERANCE = float("inf")
