@@ -139,6 +139,8 @@ FIELDS: Final[dict[str, int]] = {
     "Outcome.job_ids": 5,
     "Distributed.mesh": 6,
     "Distributed.copies": 6,
+    "Distributed.zero_stage": 6,
+    "Distributed.gather_after_update": 6,
     "Distributed.schedule": 6,
     "Distributed.sync_every_n_steps": 6,
     "Distributed.outer_lr": 6,

@@ -20,7 +20,7 @@ MAX_INTERVAL_STEPS: Final = 1_000_000
 
 STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": ("reduction",),
-    "zero": ("copies",),
+    "zero": ("copies", "zero_stage", "gather_after_update"),
     "fsdp": ("copies", "mesh"),
     "hsdp": ("copies", "mesh"),
     "pipeline": ("copies", "mesh", "schedule"),
@@ -55,6 +55,7 @@ METHODS: Final[dict[str, tuple[str, ...]]] = {
 DEFAULT_METHOD: Final = "bf16"
 COMPRESSES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": tuple(METHODS),
+    "zero": ("bf16", "fp16"),
 }
 """The methods that each strategy can use."""
 
@@ -99,6 +100,24 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             "steps since the last checkpoint",
         ),
     ] = 2
+    zero_stage: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=2,
+                description="zero: 1 shards optimizer state, 2 gradients too (stage 3 is the strategy fsdp); null: 2 unless "
+                "the adapter may need whole gradients",
+            ),
+        ]
+        | None
+    ) = None
+    gather_after_update: Annotated[
+        bool,
+        Meta(
+            description="zero: train_step has whole weights after optimizer.step(), and each step copies the worker's pieces"
+        ),
+    ] = False
     schedule: Annotated[
         str, Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}")
     ] = "1f1b"

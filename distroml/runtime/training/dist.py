@@ -242,7 +242,7 @@ class Dist(Exchanges):
         if not step.last:
             raise ShardDone
         if self._scale is not None:
-            self._gradients.scale_down(self._scale)
+            self._rules.scale_down(self._trained.all, self._scale)
         self._gradients.add(step.kept)
         self._conclude(rows)
         if self._update_seed is not None:
@@ -287,6 +287,7 @@ class Dist(Exchanges):
         self._versions = self._trained.versions()
         self._statistics.remember()
         self._watch.begin()
+        self._rules.begin_step()
         if self._sync is not None:
             self._sync.in_step = True
 
@@ -364,6 +365,7 @@ class Dist(Exchanges):
             self._sync.in_step = False
         state.exchanges_after_moving |= step.has_mixed
         self._watch.end()
+        self._rules.end_step()
         self._gradients.check_optimizers()
         moved_by_hand = not self._watch.used and self.has_moved
         state.gradients = {} if moved_by_hand else self._gradients.unused(state)

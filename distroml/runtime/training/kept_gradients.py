@@ -9,8 +9,7 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.optimizer_watch import OptimizerWatch, norm_of, parameters_of
-from distroml.runtime.training.state.precision import LossScale
+from distroml.runtime.training.optimizer_watch import OptimizerWatch, parameters_of
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 
@@ -80,18 +79,6 @@ class KeptGradients:
             for name, parameter in self._trained.named.items()
             if parameter.grad is not None and id(parameter) in waiting
         }
-
-    def scale_down(self, scale: LossScale) -> None:
-        """Undo the scale of the loss; gradients that overflowed are dropped, so that no optimizer uses them."""
-        with_gradient = [one for one in self._trained.all if one.grad is not None]
-        gradients = [one.grad for one in with_gradient if one.grad is not None]
-        for gradient in gradients:
-            gradient.div_(scale.scale)
-        finite = bool(norm_of(gradients).isfinite())
-        if not finite:
-            for parameter in with_gradient:
-                parameter.grad = None
-        scale.note(finite=finite)
 
     def check_optimizers(self) -> None:
         """Check that each optimizer without gradients in this step could have had some. Users

@@ -107,6 +107,7 @@ class Training:
         abandoned."""
         if self.checkpointer is None:
             return None
+        self.strategy.before_saving(self.state)
         return self.checkpointer.save_last(
             self.run.blob(self.strategy),
             self.state.step,
@@ -373,6 +374,7 @@ class Training:
         if self.checkpointer is None or not self._save_is_due(asked=asked):
             return
         if not any_busy:
+            self.strategy.before_saving(self.state)
             blob, cursor = self.run.blob(self.strategy), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
             self.checkpointer.save(blob, step, cursor, self.answered, pieces=pieces)

@@ -106,10 +106,15 @@ def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
     norm before clipping."""
     gradients = [one.grad for one in parameters if one.grad is not None]
     total = norm_of(gradients)
-    share = (norm / (total + 1e-6)).clamp(max=1.0)
+    share = clip_factor(total, norm)
     for gradient in gradients:
         gradient.mul_(share.to(gradient.device))
     return total
+
+
+def clip_factor(total: Tensor, norm: float) -> Tensor:
+    """What brings gradients of the norm ``total`` down to ``norm``."""
+    return (norm / (total + 1e-6)).clamp(max=1.0)
 
 
 def norm_of(gradients: Iterable[Tensor]) -> Tensor:

@@ -26,8 +26,12 @@ def take_step(
     shards: Sequence[LocalBatch],
     flags: int = 0,
     ready: Callable[[], int | None] = lambda: 0,
+    undo: Callable[[], None] | None = None,
 ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
     """Compute this rank's shards of a batch and change the parameters.
+
+    Args:
+        undo: goes back to the present state after parameters have moved, where the adapter does not have all of it.
 
     Returns:
         The state, what the step was over all ranks, and what ``train_step`` returned of this rank's last part.
@@ -36,7 +40,8 @@ def take_step(
         CollectiveBroken: another rank is gone; the state is as it was.
         DistroMLError: ``train_step`` did what it must not; the state may be between two steps.
     """
-    before = _copy_of(adapter, state) if state.exchanges_after_moving else None
+    if undo is None and state.exchanges_after_moving:
+        undo = _undo_by_copy(adapter, state)
     dist.begin_step(state, shards, flags, ready)
     further: dict[str, Any] = {}
     try:
@@ -55,12 +60,12 @@ def take_step(
                 dist.end_part(further.get("loss"))
     except (CollectiveBroken, StepWithdrawn) as error:
         if dist.is_halfway:
-            if before is None:
+            if undo is None:
                 raise DistroMLError(
                     "train_step needed the other workers after it had changed parameters, or used a collective after "
                     f"dist.backward, and that broke: {error}"
                 ) from error
-            state.become(adapter.restore_state(state, before))
+            undo()
         dist.roll_back(state)
         raise
     return state, dist.end_step(state), further
@@ -82,8 +87,9 @@ def _seed(adapter: FrameworkAdapter, dist: Dist, part: int) -> None:
     seed_all(adapter.spec.seed, "step", dist.step, dist.shard, *more)
 
 
-def _copy_of(adapter: FrameworkAdapter, state: TrainState) -> StateBlob:
+def _undo_by_copy(adapter: FrameworkAdapter, state: TrainState) -> Callable[[], None]:
     """Copy the state, for steps that exchange gradients again after parameters have moved, as in
     adversarial training."""
     blob = adapter.serialize_state(state)
-    return StateBlob({name: tensor.clone() for name, tensor in blob.tensors.items()}, blob.values)
+    before = StateBlob({name: tensor.clone() for name, tensor in blob.tensors.items()}, blob.values)
+    return lambda: state.become(adapter.restore_state(state, before))

@@ -12,7 +12,8 @@ from distroml.runtime.training.gradients.sync import GradientSync
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.optimizer_watch import clip
+from distroml.runtime.training.optimizer_watch import clip, norm_of
+from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.spec import JobSpec
 
@@ -56,8 +57,23 @@ class StepRules:
             return None
         return GradientSync(trained, group, shards, self.spec.distributed.reduction, line)
 
+    def begin_step(self) -> None:
+        """``train_step`` is about to run for the rank's first part of a batch."""
+
     def before_backward(self, state: TrainState, loss: Tensor) -> None:
         """``dist.backward`` was given this loss."""
+
+    def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
+        """Undo the scale of the loss; gradients that overflowed are dropped, so that no optimizer uses them."""
+        with_gradient = [one for one in parameters if one.grad is not None]
+        gradients = [one.grad for one in with_gradient if one.grad is not None]
+        for gradient in gradients:
+            gradient.div_(scale.scale)
+        finite = bool(norm_of(gradients).isfinite())
+        if not finite:
+            for parameter in with_gradient:
+                parameter.grad = None
+        scale.note(finite=finite)
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""
@@ -65,3 +81,6 @@ class StepRules:
 
     def commit(self, state: TrainState) -> None:
         """The last act of ``dist.backward``: this rank has all that its update needs."""
+
+    def end_step(self) -> None:
+        """``train_step`` has returned for the rank's last part."""

@@ -183,18 +183,11 @@ class GradientSync:
         """Autograd's hook: a gradient of ``parameter`` has been added up."""
         if layout is not self._layout:
             return
-        row, gradient = self._row, parameter.grad
-        if row is None:
-            if not self.in_step:
-                return  # such as an evaluation's own
-            raise DistroMLError(
-                "train_step must call dist.backward(loss), not loss.backward(): the other workers need the gradients."
-            )
-        if gradient is None:
-            raise DistroMLError(
-                "An optimizer used and cleared a gradient within the backward pass, before the other workers had theirs. Let it "
-                "step after dist.backward."
-            )
+        row = self._row
+        if row is None and not self.in_step:
+            return  # such as an evaluation's own
+        gradient = checked_gradient(parameter, expected=row is not None)
+        assert row is not None
         number, place = layout.places[index]
         if number < self._next:
             raise self._came_too_often(index)
@@ -212,12 +205,7 @@ class GradientSync:
         self._settle(index, number)
 
     def _came_too_often(self, index: int) -> DistroMLError:
-        """The error for an extra gradient whose bucket was already sent; the usual count decides
-        when it is sent."""
-        return DistroMLError(
-            f"The gradients of '{self._followed[self._layout.parameters[index]]}' and its neighbours came more often in this "
-            "backward pass than in the first one; use torch.utils.checkpoint with use_reentrant=False."
-        )
+        return came_too_often(self._followed[self._layout.parameters[index]])
 
     def _settle(self, index: int, number: int) -> None:
         """Record that the bucket has this gradient. In the rank's last part, send the buckets that
@@ -310,3 +298,25 @@ class GradientSync:
         gathered = self._group.all_gather(torch.tensor(self._used))
         anywhere: list[bool] = gathered.any(dim=0).tolist()
         return anywhere
+
+
+def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor:
+    """The gradient that autograd has just reported in ``train_step``; ``expected``: within ``dist.backward``."""
+    if not expected:
+        raise DistroMLError(
+            "train_step must call dist.backward(loss), not loss.backward(): the other workers need the gradients."
+        )
+    if parameter.grad is None:
+        raise DistroMLError(
+            "An optimizer used and cleared a gradient within the backward pass, before the other workers had theirs. Let it "
+            "step after dist.backward."
+        )
+    return parameter.grad
+
+
+def came_too_often(name: str) -> DistroMLError:
+    """The error for an extra gradient whose bucket was already sent; the usual count decides when it is sent."""
+    return DistroMLError(
+        f"The gradients of '{name}' and its neighbours came more often in this backward pass than in the first one; use "
+        "torch.utils.checkpoint with use_reentrant=False."
+    )

@@ -78,7 +78,7 @@ def dump(state: TrainState, carried: Carried | None = None) -> StateBlob:
     for name, optimizer in optimizers_of(state).items():
         groups = built.groups.get(name, [])
         slots, optimizers[name] = optimizer_state.dump(optimizer, named, groups, aside)
-        tensors |= {_prefix(name) + slot: tensor for slot, tensor in slots.items()}
+        tensors |= {optimizer_prefix(name) + slot: tensor for slot, tensor in slots.items()}
     values |= _one_or_several("optimizer", optimizers)
     schedulers = {
         name: lr_schedule.dump(scheduler, aside) for name, scheduler in schedulers_of(state).items()
@@ -123,9 +123,9 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
         )
     named = parameters_by_name(state.model)
     for name, optimizer in sorted(optimizers.items(), key=lambda item: -len(item[0])):
-        slots = _part(tensors, _prefix(name))
+        slots = _part(tensors, optimizer_prefix(name))
         for slot in slots:
-            del tensors[_prefix(name) + slot]
+            del tensors[optimizer_prefix(name) + slot]
         groups = built.groups.get(name, [])
         optimizer_state.load(optimizer, named, groups, slots, saved[name], aside)
     device = next((one.device for one in state.model.parameters()), None)
@@ -216,7 +216,7 @@ def _load_schedulers(
         lr_schedule.load(scheduler, saved[name], aside, device)
 
 
-def _prefix(optimizer: str) -> str:
+def optimizer_prefix(optimizer: str) -> str:
     """Prefix of the names of an optimizer's tensors."""
     return f"{OPTIMIZER_PREFIX}{optimizer}/" if optimizer else OPTIMIZER_PREFIX
 

@@ -101,6 +101,9 @@ class Strategy(StepRules):
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
+    def before_saving(self, state: TrainState) -> None:
+        """All ranks are about to save a checkpoint. May wait for other ranks."""
+
     def serialize_state(self, state: TrainState) -> StateBlob:
         """The common part, of a new state too."""
         return self.adapter.serialize_state(state)

@@ -1,0 +1,128 @@
+"""Stops code that uses gradients, weights or optimizer state of which this rank has only a part."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from distroml.errors import DistroMLError
+
+_WITHOUT_VALUES = frozenset(
+    (
+        "__hash__", "__len__", "_version", "data_ptr", "device", "dim", "dtype", "element_size", "empty_like", "grad",
+        "is_complex", "is_cuda", "is_floating_point", "is_leaf", "is_sparse", "layout", "nbytes", "ndim", "numel", "ones_like",
+        "randn_like", "requires_grad", "requires_grad_", "shape", "size", "stride", "zeros_like",
+    )
+)  # fmt: skip
+"""Functions and properties that neither read nor change a tensor's elements."""
+
+
+class ShardedGradient(Tensor):
+    """Is a parameter's ``grad`` while the gradient itself is in pieces. It has no memory, and can only be cleared."""
+
+    refusal: str
+    is_zeroed = False
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    @classmethod
+    def of(cls, parameter: Tensor, refusal: str) -> ShardedGradient:
+        """One that answers any use with the error ``refusal``."""
+        made: ShardedGradient = Tensor._make_wrapper_subclass(
+            cls, parameter.shape, dtype=parameter.dtype, device=parameter.device
+        )
+        made.refusal = refusal
+        return made
+
+    def __repr__(self) -> str:
+        return f"ShardedGradient(shape={list(self.shape)})"
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten.zero_.default:
+            args[0].is_zeroed = True
+            return args[0]
+        if func is torch.ops.aten._foreach_zero_.default:
+            for one in args[0]:
+                one.zero_()
+            return None
+        used = (one for one in tree_leaves((args, kwargs)) if isinstance(one, cls))
+        raise DistroMLError(next(used).refusal)
+
+
+class WeightGuard(TorchFunctionMode):
+    """Refuses, in one thread, whatever uses the elements of some parameters, also through views that were made earlier.
+
+    Args:
+        refusal: the error's text for the parameter of a name.
+    """
+
+    def __init__(self, refusal: Callable[[str], str]) -> None:
+        super().__init__()
+        self._refusal = refusal
+        self._names: dict[int, str] | None = None
+
+    def protect(self, parameters: Mapping[str, Tensor]) -> None:
+        """Guard these from now on."""
+        self.lift()
+        self._names = {_storage_of(one): name for name, one in parameters.items()}
+        self.__enter__()
+
+    def lift(self) -> None:
+        """Guard nothing."""
+        if self._names is not None:
+            self._names = None
+            self.__exit__(None, None, None)
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        called = getattr(func, "__name__", "")
+        if called in ("__get__", "__set__", "__delete__"):
+            called = getattr(func.__self__, "__name__", "")
+        if self._names and called not in _WITHOUT_VALUES:
+            for one in tree_leaves((args, kwargs)):
+                if isinstance(one, Tensor) and (name := self._names.get(_storage_of(one))):
+                    raise DistroMLError(self._refusal(name))
+        return func(*args, **kwargs or {})
+
+
+def _storage_of(tensor: Tensor) -> int:
+    return int(tensor.untyped_storage()._cdata) if torch._C._has_storage(tensor) else id(tensor)
+
+
+class ShardedSlots(defaultdict[Any, Any]):
+    """An optimizer's ``state`` by parts of parameters. Asked for one of the ``sharded`` ones itself, it does not pretend that
+    there is nothing."""
+
+    def __init__(self, sharded: Container[Any], entries: Iterable[tuple[Any, Any]]) -> None:
+        super().__init__(dict, entries)
+        self._sharded = sharded
+
+    def __setitem__(self, key: Any, slots: Any) -> None:
+        super().__setitem__(self._checked(key), slots)
+
+    def __contains__(self, key: Any) -> bool:
+        return super().__contains__(self._checked(key))
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(self._checked(key), default)
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        return super().pop(self._checked(key), *default)
+
+    def _checked(self, key: Any) -> Any:
+        if key in self._sharded:
+            raise state_is_sharded("optimizer.state[parameter]")
+        return key
+
+
+def state_is_sharded(used: str) -> DistroMLError:
+    """The error for code that wants an optimizer's whole state."""
+    return DistroMLError(
+        f"{used} cannot be used: each worker has only a part of the optimizer's state. Checkpoints have all of it; if the "
+        "training itself needs it, use distributed.strategy: data_parallel."
+    )

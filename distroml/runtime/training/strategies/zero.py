@@ -1,0 +1,123 @@
+"""``zero``: each rank computes with the whole model, but keeps optimizer state for a part of it only.
+
+In stage 2 gradients are added up at the owner of each piece, which passes the sums on to its buddies. In stage 1 all ranks get
+all sums, as with ``data_parallel``. Either way the holders update their parts, and the others fetch them before the next step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.optimizer_watch import parameters_of
+from distroml.runtime.training.pieces.vote import copy_of
+from distroml.runtime.training.sharded.cutting import Cut, balanced
+from distroml.runtime.training.sharded.optimizers import is_known
+from distroml.runtime.training.sharded.pieces import saved_names
+from distroml.runtime.training.sharded.reduce_scatter import ReduceScatter
+from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.step import take_step
+from distroml.runtime.training.step_notes import StepTotals
+from distroml.runtime.training.step_rules import GradientExchange
+from distroml.runtime.training.strategies.compressed import Compressed
+from distroml.runtime.training.strategies.sharded import ShardedStrategy
+
+
+class Zero(ShardedStrategy):
+    """One piece for each logical shard."""
+
+    keeps_whole_model = True
+    for_whole_gradients = "For whole gradients set distributed.zero_stage: 1."
+    for_whole_weights = "Set distributed.gather_after_update: true."
+
+    def new_state(self) -> TrainState:
+        state = super().new_state()
+        stage = self.spec.distributed.zero_stage
+        self.has_whole_gradients = stage == 1 if stage else self._may_need_whole_gradients(state)
+        if self.spec.distributed.gather_after_update:
+            self.adapter.keep_first_values(state)
+        return state
+
+    def _may_need_whole_gradients(self, state: TrainState) -> bool:
+        also, _ = self.adapter.trained_beside(state)
+        trained = (one for one in state.model.parameters() if one.requires_grad)
+        is_all_sharded = not also and all(one in self.pieces.names for one in trained)
+        return self.has_own_step or bool(_sparse(state.model)) or not is_all_sharded
+
+    def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
+        """Splits a parameter only where that is known not to change a bit of its updates."""
+        named = parameters_by_name(state.model)
+        unsplit = _sparse(state.model)
+        for optimizer in optimizers_of(state).values():
+            if not is_known(optimizer):
+                unsplit.update(parameters_of(optimizer))
+            elif isinstance(optimizer, torch.optim.SGD):  # its fused kernel, in half precision
+                unsplit.update(one for one in parameters_of(optimizer) if one.element_size() == 2)
+        return balanced(
+            {name: named[name] for name in saved_names(state.model)},
+            self.spec.resources.workers,
+            {*whole, *(name for name, one in named.items() if one in unsplit)},
+        )
+
+    def exchange(
+        self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
+    ) -> GradientExchange | None:
+        if self.has_whole_gradients:
+            whole = Compressed(self.adapter) if self.spec.compression.codec else super()
+            return whole.exchange(trained, group, shards, line)
+        summed = partial(self.gradients_summed, on_buddies=False)
+        return ReduceScatter(trained, shards, self.sums, summed, self.for_whole_gradients)
+
+    # --- gather_after_update: a step needs other ranks after pieces have changed, so a copy replaces the vote --
+
+    def take_step(
+        self,
+        state: TrainState,
+        dist: Dist,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None],
+    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+        if not self.spec.distributed.gather_after_update:
+            return super().take_step(state, dist, shards, flags, ready)
+        with self.stepping(state, dist):
+            return take_step(self.adapter, state, dist, shards, flags, ready, self._keep(state))
+
+    def _keep(self, state: TrainState) -> Callable[[], None]:
+        """Copy the state from which a step begins, and return what goes back to it."""
+        self.seat.group.barrier()  # all have completed the step before, so none needs its copy
+        self.kept.clear()
+        common = copy_of(self.serialize_state(state))
+        self.kept[state.step] = {piece: copy_of(one) for piece, one in self.give(state).items()}
+
+        def undo() -> None:
+            state.become(self.restore_state(state, common))
+            self.take(state, self.kept.pop(state.step))
+
+        return undo
+
+    def vote(self, state: TrainState) -> None:
+        if not self.spec.distributed.gather_after_update:
+            super().vote(state)
+
+    def after_update(self, names: set[str]) -> None:
+        if self.spec.distributed.gather_after_update:
+            self._weights.gather()
+        super().after_update(names)
+
+
+def _sparse(model: nn.Module) -> set[nn.Parameter]:
+    """The parameters whose gradients are sparse."""
+    tables = (one for one in model.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag))
+    return {parameter for one in tables if one.sparse for parameter in one.parameters()}
