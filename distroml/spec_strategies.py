@@ -56,6 +56,7 @@ DEFAULT_METHOD: Final = "bf16"
 COMPRESSES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": tuple(METHODS),
     "zero": ("bf16", "fp16"),
+    "fsdp": ("bf16", "fp16"),
 }
 """The methods that each strategy can use."""
 

@@ -36,6 +36,8 @@ class TrainedParameters:
         self.names: dict[nn.Parameter, str] = {}
         """Names of the parameters that require gradients; replaced by a new dict when they
         change."""
+        self.memory_moves = False
+        """Whether a strategy gives them other memory all the time, so that this is no sign of a change."""
         self._read()
 
     def refresh(self) -> None:
@@ -46,7 +48,8 @@ class TrainedParameters:
 
     def versions(self) -> list[int]:
         """Differs once any parameter was changed in place or given other memory; fused optimizers do not count."""
-        return [*map(_version, self.all), *map(Tensor.data_ptr, self.all)]
+        addresses = () if self.memory_moves else map(Tensor.data_ptr, self.all)
+        return [*map(_version, self.all), *addresses]
 
     def fingerprint(self) -> int:
         """53 bits that are equal on ranks with the same values, and else hardly ever."""

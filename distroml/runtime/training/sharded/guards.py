@@ -17,7 +17,8 @@ _WITHOUT_VALUES = frozenset(
     (
         "__hash__", "__len__", "_version", "data_ptr", "device", "dim", "dtype", "element_size", "empty_like", "grad",
         "is_complex", "is_cuda", "is_floating_point", "is_leaf", "is_sparse", "layout", "nbytes", "ndim", "numel", "ones_like",
-        "randn_like", "requires_grad", "requires_grad_", "shape", "size", "stride", "zeros_like",
+        "randn_like", "register_hook", "register_post_accumulate_grad_hook", "requires_grad", "requires_grad_", "shape",
+        "size", "stride", "zeros_like",
     )
 )  # fmt: skip
 """Functions and properties that neither read nor change a tensor's elements."""
@@ -80,14 +81,19 @@ class WeightGuard(TorchFunctionMode):
             self.__exit__(None, None, None)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        called = getattr(func, "__name__", "")
-        if called in ("__get__", "__set__", "__delete__"):
-            called = getattr(func.__self__, "__name__", "")
-        if self._names and called not in _WITHOUT_VALUES:
+        if self._names and uses_values(func):
             for one in tree_leaves((args, kwargs)):
                 if isinstance(one, Tensor) and (name := self._names.get(_storage_of(one))):
                     raise DistroMLError(self._refusal(name))
         return func(*args, **kwargs or {})
+
+
+def uses_values(func: Any) -> bool:
+    """Whether a function that ``__torch_function__`` is given may read or change a tensor's elements."""
+    called = getattr(func, "__name__", "")
+    if called in ("__get__", "__set__", "__delete__"):
+        called = getattr(func.__self__, "__name__", "")
+    return called not in _WITHOUT_VALUES
 
 
 def _storage_of(tensor: Tensor) -> int:

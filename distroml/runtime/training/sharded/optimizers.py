@@ -46,6 +46,17 @@ def needing_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tenso
     return {name for name, parameter in named.items() if id(parameter) in whole}
 
 
+def better_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]) -> set[str]:
+    """The names of the parameters whose updates might have other bits if they were cut."""
+    whole: set[Tensor] = set()
+    for optimizer in optimizers.values():
+        if not is_known(optimizer):
+            whole.update(parameters_of(optimizer))
+        elif isinstance(optimizer, optim.SGD):  # its fused kernel, in half precision
+            whole.update(one for one in parameters_of(optimizer) if one.element_size() == 2)
+    return {name for name, parameter in named.items() if parameter in whole}
+
+
 def refusal(optimizer: object, reason: str) -> DistroMLError:
     """The error for an optimizer that cannot work on pieces."""
     return DistroMLError(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -23,14 +23,16 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.group.device import Stream
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.sharded.sums import Key, Sums
-from distroml.runtime.training.sharded.transport import Delivery, Shipment
+from distroml.runtime.training.sharded.transport import Delivery, Read, Shipment
 
 BUCKET_BYTES = 8 * 1024 * 1024
 """Gradients that are sent together. One bucket is under way while the next one fills."""
 
 
 @dataclass
-class _Bucket:
+class Bucket:
+    """Parameters whose gradients are sent together."""
+
     names: list[str] = field(default_factory=list)
     size_bytes: int = 0
     shipment: Shipment | None = None
@@ -72,7 +74,7 @@ class ReduceScatter:
         self._lane = Lane(Stream(sums.pieces.device).enter_thread)
         self._followed: object = None
         self._hooks: list[RemovableHandle] = []
-        self._buckets: list[_Bucket] = []
+        self._buckets: list[Bucket] = []
         self._bucket_of: dict[str, int] = {}
         self._usual: Counter[str] | None = None
         """How often each gradient came in the first pass: more than once under reentrant checkpointing."""
@@ -87,8 +89,8 @@ class ReduceScatter:
         self._unhook()
         self._sums.pieces.follow_parameters()
         self._followed, self._usual = self._trained.names, None
-        self._buckets, self._bucket_of = [_Bucket()], {}
-        for parameter, called in reversed(self._trained.names.items()):
+        self._buckets, self._bucket_of = [Bucket()], {}
+        for parameter, called in self._in_order():
             name = self._sums.pieces.names.get(parameter)
             if name is None:
                 raise DistroMLError(
@@ -96,12 +98,16 @@ class ReduceScatter:
                     f"gradient cannot be sharded. {self._advice}"
                 )
             if self._buckets[-1].size_bytes >= BUCKET_BYTES:
-                self._buckets.append(_Bucket())
+                self._buckets.append(Bucket())
             self._buckets[-1].names.append(name)
             self._buckets[-1].size_bytes += parameter.nbytes
             self._bucket_of[name] = len(self._buckets) - 1
             hook = partial(self._on_gradient, name)
             self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+
+    def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
+        """The trained parameters, in about the order in which backward reaches them."""
+        return reversed(self._trained.names.items())
 
     def close(self) -> None:
         self._lane.end()
@@ -160,8 +166,7 @@ class ReduceScatter:
                 earlier.add_(gradient)
         # The last bucket has no computation left to overlap with.
         while this.last and this.sent < len(self._buckets) - 1 and self._next_is_full(this):
-            self._wait_for_lane()
-            self._lane.submit(partial(self._reduce, self._buckets[this.sent]))
+            self._start(self._buckets[this.sent])
             this.sent += 1
 
     def _next_is_full(self, this: _Pass) -> bool:
@@ -169,6 +174,10 @@ class ReduceScatter:
         return usual is not None and all(this.arrived[one] >= (usual[one] or 1) for one in names)
 
     # --- the exchange ------------------------------------------------------------------------------------------
+
+    def _start(self, bucket: Bucket) -> None:
+        self._wait_for_lane()
+        self._lane.submit(partial(self._reduce, bucket))
 
     def _wait_for_lane(self) -> None:
         began_s = time.monotonic()
@@ -192,7 +201,7 @@ class ReduceScatter:
         self.waited_s += time.monotonic() - began_s
         return rows.reshape(-1, notes.shape[1])[self._shards.rows()]
 
-    def _reduce(self, bucket: _Bucket) -> None:
+    def _reduce(self, bucket: Bucket) -> None:
         sums = self._sums
         gradients = {name: self._gradients.pop(name, {}) for name in bucket.names}
 
@@ -201,11 +210,14 @@ class ReduceScatter:
             gradient = gradients[name].get(shard)
             return None if gradient is None else gradient[sums.pieces.cut[name][piece].index]
 
-        bucket.shipment = bucket.shipment or self._plan(bucket)
-        with sums.counted(bucket.names):
-            bucket.shipment.run(read, sums.target)
+        self._ship(bucket, read)
 
-    def _plan(self, bucket: _Bucket) -> Shipment:
+    def _ship(self, bucket: Bucket, read: Read) -> None:
+        bucket.shipment = bucket.shipment or self._plan(bucket)
+        with self._sums.counted(bucket.names):
+            bucket.shipment.run(read, self._sums.target)
+
+    def _plan(self, bucket: Bucket) -> Shipment:
         sums, holders = self._sums, self._sums.layout.holders
         sources = tuple(map(self._shards.owner_of, range(self._shards.count)))
         return sums.transport.plan(

@@ -1,0 +1,1 @@
+"""The machinery of ``fsdp`` and ``hsdp``: a model whose parameters are whole only while their module computes."""

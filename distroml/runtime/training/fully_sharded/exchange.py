@@ -1,0 +1,99 @@
+"""Adds up the gradients of a fully sharded model, between the exchanges that gather its units.
+
+With replicas, a sum passes from one replica to the next, and each adds its shards to it. That is the order of the shards, and
+only sums travel between replicas.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import cache
+
+from torch import Tensor, nn
+
+from distroml.runtime.training.fully_sharded.gathering import Gathering
+from distroml.runtime.training.gradients.reduction import HALF
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.sharded.reduce_scatter import Bucket, ReduceScatter
+from distroml.runtime.training.sharded.sums import Key, Sums
+from distroml.runtime.training.sharded.transport import Delivery, Read, Shipment
+
+SUM_SO_FAR = -1
+"""Stands among logical shards for the sum of the replicas before."""
+
+
+class UnitExchange(ReduceScatter):
+    """Leaves the sums with all holders of each piece.
+
+    Args:
+        late: parameters whose gradients may come at the very end, such as a tied embedding. No others wait for them.
+    """
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        shards: LogicalShards,
+        sums: Sums,
+        summed: Callable[[frozenset[str]], None],
+        advice: str,
+        *,
+        gathering: Gathering,
+        late: Collection[nn.Parameter],
+    ) -> None:
+        super().__init__(trained, shards, sums, summed, advice)
+        self._gathering, self._late = gathering, late
+        self._shipments_of = cache(self._plan_shipments)
+
+    def follow_the_model(self) -> None:
+        super().follow_the_model()
+        if self._usual is None:  # there is no room for a first pass that only counts gradients
+            self._usual = Counter()
+            self._shipments_of.cache_clear()
+
+    def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
+        return sorted(super()._in_order(), key=lambda item: item[0] in self._late)
+
+    def _start(self, bucket: Bucket) -> None:
+        """In this thread, since all ranks need gathers and sums in one order."""
+        began_s = time.monotonic()
+        self._reduce(bucket)
+        self.waited_s += time.monotonic() - began_s
+
+    def _ship(self, bucket: Bucket, read: Read) -> None:
+        gathering, sums = self._gathering, self._sums
+        gathering.serve_until_done()
+        self.waited_s, gathering.waited_s = self.waited_s + gathering.waited_s, 0.0
+
+        def term(key: tuple[Key, Sequence[int]], place: int) -> Tensor | None:
+            part, shards = key
+            return sums.target(part) if shards[place] == SUM_SO_FAR else read(part, shards[place])
+
+        with sums.counted(bucket.names):
+            for shipment in self._shipments_of(tuple(bucket.names)):
+                shipment.run(term, lambda key: sums.target(key[0]))
+
+    def _plan_shipments(self, names: tuple[str, ...]) -> list[Shipment]:
+        turns: dict[int, list[Delivery]] = {}
+        for name in names:
+            for piece in self._sums.pieces.cut[name]:
+                for turn, delivery in enumerate(self._route(piece, name)):
+                    turns.setdefault(turn, []).append(delivery)
+        return [self._sums.transport.plan(deliveries) for deliveries in turns.values()]
+
+    def _route(self, piece: int, name: str) -> Iterable[Delivery]:
+        """One delivery for each replica, and one from the last of them to the other holders."""
+        sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
+        sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
+        # A sum in half precision is rounded once, so it cannot be passed on halfway.
+        width = count if dtype in HALF else len(sums.layout.holders)
+        adder: tuple[int, ...] = ()
+        for first in range(0, count, width):
+            shards = range(first, first + width)
+            key = (piece, name), (*[SUM_SO_FAR] * len(adder), *shards)
+            sources, adder = (*adder, *map(rank_of, shards)), (rank_of(first + piece),)
+            yield Delivery(key, sizes, dtype, sources, adder)
+        others = tuple(rank for rank in sums.layout.holders[piece] if rank not in adder)
+        yield Delivery(((piece, name), (SUM_SO_FAR,)), sizes, dtype, adder, others)
