@@ -13,7 +13,7 @@ from distroml.cli.context import (
     print_table,
 )
 from distroml.cli.lookup import Use, find_job
-from distroml.cli.progress import standby
+from distroml.cli.progress import standby, traffic
 from distroml.cli.terminal import note, say
 from distroml.cli.tracking import show_trackers, wait_for_trackers
 from distroml.client import AsyncClient, Json
@@ -104,6 +104,8 @@ def show_job(found: Json) -> None:
     layout = found.get("layout") or {}
     for name, value in (*_program(found), *_strategy(layout)):
         say(f"{name:<12} {value}")
+    if sent := traffic(found):
+        say(f"{'sent':<12} {sent}")
     say(f"{'created':<12} {local_time(found.get('created_at'))}")
     show_labels(found)
     show_trackers(found)

@@ -73,6 +73,12 @@ function standbyTile(job) {
   return ["Standby ready", `${ready.length} of ${job.workers.length}`, memory ? ` ${bytes(memory)}` : null];
 }
 
+function sentBy({ timing }) {
+  if (!timing?.bytes_sent) return "–";
+  const { bytes_sent: sent, bytes_uncompressed: uncompressed } = timing;
+  return sent === uncompressed ? bytes(sent) : `${bytes(sent)} (${bytes(uncompressed)} uncompressed)`;
+}
+
 export function workers(job) {
   if (!job.workers.length)
     return empty(isDone(job) ? "The run is over; its workers have ended." : "No workers are assigned.");
@@ -90,6 +96,7 @@ export function workers(job) {
     job.spec.script && ["Standby", standbyOf, "nowrap"],
     holders.length > 0 && ["Pieces", piecesOf],
     ["Step", (worker) => count(worker.step), "right"],
+    job.workers.some((worker) => worker.timing?.bytes_sent) && ["Sent per step", sentBy, "right"],
   ];
   return table("Workers", columns, job.workers);
 }
