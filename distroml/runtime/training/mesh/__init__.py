@@ -1,5 +1,8 @@
-"""Training where several ranks compute one copy of the model together: pipeline stages, tensor slices, and both with shards.
+"""Training where several ranks compute one copy of the model together. ``strategies/mesh`` joins these parts:
 
-``strategy`` joins the parts. ``teams``, ``stages``, ``schedules`` and ``weights`` say who computes and holds what; ``passes`` and
-``serving`` run the model in training and in evaluation; ``messages`` and ``transfers`` move tensors between ranks.
+- who computes and holds what: ``teams``, ``split_model``, ``elsewhere``;
+- the pipeline axis: ``stages``, ``schedules``, ``backward``, ``messages``, ``packing``;
+- the tensor axis: ``tensor_axis``, ``tensor_plan``, ``sliced``;
+- the shard and replica axes: ``local_stages`` gathers weights, ``sums`` adds up gradients;
+- a step: ``passes``, then ``update``, with ``calls`` and ``buffers``; an evaluation: ``serving``.
 """

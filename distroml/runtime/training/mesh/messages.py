@@ -6,6 +6,7 @@ A message to oneself is packed like any other, so a stage computes the same wher
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -29,6 +30,7 @@ class Mailbox:
 
     def __init__(self, group: Group, device: torch.device) -> None:
         self.rank = group.rank
+        self.waited_s = 0.0
         self._group = group.sub(range(group.world_size), channel="mailbox")
         self._device = device
         self._arrived: dict[Subject, tuple[Outline, Tensor]] = {}
@@ -59,6 +61,7 @@ class Mailbox:
 
     def read(self, subject: Subject, source: int) -> Any:
         """Wait for a message; each call gives a new copy."""
+        began_s = time.monotonic()
         while subject not in self._arrived:
             sizes = torch.empty(2, dtype=torch.int64)
             self._group.recv(sizes, source)
@@ -66,11 +69,17 @@ class Mailbox:
             self._group.transfer([], [(part, source) for part in (header, data) if len(part)])
             about, outline = _HEADER.decode(header.numpy().data)
             self._arrived[about] = outline, data
+        self.waited_s += time.monotonic() - began_s
         return unpack(*self._arrived[subject], self._device)
 
-    def flush(self, turn: float = math.inf) -> None:
+    def flush(self, turn: float) -> None:
         """Wait until the messages that were due by ``turn`` have been received, and free their memory."""
         for due, wait in self._under_way:
             if due <= turn:
                 wait()
         self._under_way = [one for one in self._under_way if one[0] > turn]
+
+    def finish(self) -> None:
+        """Wait until all messages have been received, and forget those that were only read."""
+        self.flush(math.inf)
+        self._arrived.clear()

@@ -1,0 +1,48 @@
+"""Stops code that uses a parameter outside of its stage. Whether this rank happens to have its values must not matter."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils._pytree import tree_leaves
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.sharded.guards import uses_values
+
+
+def elsewhere(name: str) -> type[nn.Parameter]:
+    """The class that the parameter of this name has while it must not be used. Other tensors pay nothing for the check."""
+    return type("Parameter", (_Elsewhere,), {"path": name})
+
+
+class _Elsewhere(nn.Parameter):
+    path: str
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if uses_values(func):
+            used = next(one for one in tree_leaves((args, kwargs)) if isinstance(one, _Elsewhere))
+            raise DistroMLError(
+                f"The parameter '{used.path}' is used outside of its layer's turn in a call of the model, but other workers "
+                "have its values. Call the model itself, not a part of it. Each layer of pipeline_layers must have all that it "
+                "uses among its modules, and those of tensor_plan must be called. Or use the strategy zero."
+            )
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **kwargs or {})
+
+
+@contextmanager
+def with_classes(classes: Mapping[nn.Parameter, type[nn.Parameter]]) -> Iterator[None]:
+    """Meanwhile the parameters are of these classes."""
+    before = {parameter: type(parameter) for parameter in classes}
+    try:
+        for parameter, kind in classes.items():
+            parameter.__class__ = kind
+        yield
+    finally:
+        for parameter, kind in before.items():
+            parameter.__class__ = kind

@@ -1,0 +1,8 @@
+# Each worker has some of the layers.
+name: gpt-pipeline
+entrypoint: examples.gpt:GPTAdapter
+distributed: {strategy: pipeline, schedule: 1f1b}
+resources: {workers: 4, min_workers: 2}
+hyperparameters: {batch_size: 32, lr: 0.002, optimizer: adamw, clip_norm: 1.0}
+steps: 200
+checkpointing: {every_n_steps: 100}

@@ -1,0 +1,48 @@
+"""A mesh has the same bits on any ranks and after any failure, and learns what the whole model learns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undisturbed
+from tests.runtime.strategies.test_pipeline import ADAPTERS, GPT
+from tests.runtime.worker.agent_stub import AgentStub
+
+
+def test_three_axes_on_eight_ranks_lose_a_rank_and_a_node(agent: AgentStub) -> None:
+    spec = job("hybrid", 8, distributed={"mesh": {"replica": 2, "shard": 2, "pipeline": 2}})
+    kills = Kill(0, step=2, exchange=12), Kill("b", step=5, replace=False)
+    played = play(agent, spec, *kills, nodes="aaabbbcc")
+    assert played.steps_lost == [0, 0]
+    assert played.digest == play(agent, spec, nodes="a").digest
+    whole = play(agent, job(workers=8), nodes="a").outcome
+    assert played.outcome.sample_digest == whole.sample_digest
+    assert played.outcome.metrics == pytest.approx(whole.metrics, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    "fields", [GPT, {"entrypoint": f"{ADAPTERS}:OwnLoop", "steps": 5}], ids=["gpt", "own_loop"]
+)
+def test_slices_and_stages_on_ranks_that_fit_no_axis(agent: AgentStub, fields: dict[str, Any]) -> None:
+    distributed = {"mesh": {"shard": 2, "pipeline": 2, "tensor": 2}, "schedule": "zero_bubble"}
+    spec = job("hybrid", 8, distributed=distributed, **fields)
+    played = play(agent, spec, Kill(1, step=2), nodes="abc")
+    alone = play(agent, spec, nodes="a")
+    assert (played.digest, played.steps_lost) == (alone.digest, [0])
+    whole = play(agent, job(workers=8, **fields), nodes="a")
+    assert alone.outcome.metrics == pytest.approx(whole.outcome.metrics, rel=1e-4)
+
+
+def test_tensor_slices_come_back_from_a_checkpoint_shrink_and_grow(agent: AgentStub) -> None:
+    spec = job("tensor", 3, steps=16)
+    events = Kill(ALL, step=6), Kill(0, step=7, exchange=20, replace=False)
+    played = play(agent, spec, *events, Resize((1, "d", 0), step=10))
+    assert played.steps_lost == [1, 0, 0]
+    assert played.digest == play(agent, spec, nodes="a").digest
+
+
+def test_a_mesh_without_stages_and_slices_is_hsdp(agent: AgentStub) -> None:
+    spec = job("hybrid", distributed={"mesh": {"replica": 2, "shard": 2}})
+    assert play(agent, spec).digest == undisturbed(agent, job()).digest

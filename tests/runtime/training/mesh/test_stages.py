@@ -1,0 +1,52 @@
+"""Layers become stages of about equal size, or the error says why not."""
+
+from __future__ import annotations
+
+from itertools import combinations, pairwise
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.mesh.stages import boundaries, stages_of
+
+
+@given(st.lists(st.integers(0, 20), min_size=4, max_size=8), st.integers(1, 4))
+def test_no_other_cut_has_a_smaller_largest_stage(sizes: list[int], count: int) -> None:
+    def largest(edges: list[int]) -> int:
+        return max(sum(sizes[begin:end]) for begin, end in pairwise(edges))
+
+    cuts = [[0, *inner, len(sizes)] for inner in combinations(range(1, len(sizes)), count - 1)]
+    found = boundaries(sizes, count)
+    assert found in cuts
+    assert largest(found) == min(map(largest, cuts))
+
+
+def test_a_sequential_with_a_forward_of_its_own_is_not_cut_by_default() -> None:
+    class Residual(nn.Sequential):
+        def forward(self, inputs: Any) -> Any:
+            return inputs + super().forward(inputs)
+
+    with pytest.raises(DistroMLError, match="Define pipeline_layers"):
+        stages_of(FrameworkAdapter(), Residual(nn.Linear(2, 2), nn.Linear(2, 2)), 2)
+
+
+@pytest.mark.parametrize(
+    ("more", "error"),
+    [
+        ([], "2 stages and the model only 1"),
+        ([abs], "Layer 1 .* must be an nn.Module"),
+        ([nn.Linear(2, 2)], "'weight' that is not the model's"),
+    ],
+)
+def test_layers_that_do_not_fit(more: list[Any], error: str) -> None:
+    class Adapter(FrameworkAdapter):
+        def pipeline_layers(self, model: nn.Module) -> list[Any]:
+            return [*model.children(), *more]
+
+    with pytest.raises(DistroMLError, match=error):
+        stages_of(Adapter(), nn.Sequential(nn.Linear(2, 2)), 2)
