@@ -23,7 +23,7 @@ STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "zero": ("copies", "zero_stage", "gather_after_update"),
     "fsdp": ("copies", "mesh"),
     "hsdp": ("copies", "mesh"),
-    "pipeline": ("copies", "mesh", "schedule"),
+    "pipeline": ("copies", "mesh", "schedule", "reduction"),
     "tensor": ("copies", "mesh"),
     "hybrid": ("copies", "mesh", "schedule"),
     "local_sgd": ("copies", "sync_every_n_steps"),
@@ -57,6 +57,8 @@ COMPRESSES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": tuple(METHODS),
     "zero": ("bf16", "fp16"),
     "fsdp": ("bf16", "fp16"),
+    "pipeline": ("bf16", "fp16"),
+    "tensor": ("bf16", "fp16"),
 }
 """The methods that each strategy can use."""
 

@@ -214,10 +214,7 @@ class Dist(Exchanges):
             StepWithdrawn: the run was over before this step.
             DistroMLError: it is called more than once in a step where that is not supported.
         """
-        if loss.numel() != 1:
-            raise DistroMLError(
-                f"dist.backward needs one number, the mean loss over the samples, and was given a tensor of shape {list(loss.shape)}."
-            )
+        check_loss(loss)
         step = self._step()
         step.calls += 1
         step.flags |= CALLED
@@ -495,6 +492,14 @@ class Dist(Exchanges):
         if totals.flags & ENOUGH and step.calls > 0:
             raise StepWithdrawn
         self._rules.commit(step.state)
+
+
+def check_loss(loss: Tensor) -> None:
+    """Refuse a loss of several elements."""
+    if loss.numel() != 1:
+        raise DistroMLError(
+            f"dist.backward needs one number, the mean loss over the samples, and was given a tensor of shape {list(loss.shape)}."
+        )
 
 
 def _warn_of_additions(state: TrainState) -> None:

@@ -27,11 +27,13 @@ def take_step(
     flags: int = 0,
     ready: Callable[[], int | None] = lambda: 0,
     undo: Callable[[], None] | None = None,
+    train_step: Callable[[TrainState, Any, Dist], Any] | None = None,
 ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
     """Compute this rank's shards of a batch and change the parameters.
 
     Args:
         undo: goes back to the present state after parameters have moved, where the adapter does not have all of it.
+        train_step: is called in the place of the adapter's.
 
     Returns:
         The state, what the step was over all ranks, and what ``train_step`` returned of this rank's last part.
@@ -42,6 +44,7 @@ def take_step(
     """
     if undo is None and state.exchanges_after_moving:
         undo = _undo_by_copy(adapter, state)
+    train_step = train_step or adapter.train_step
     dist.begin_step(state, shards, flags, ready)
     further: dict[str, Any] = {}
     try:
@@ -50,10 +53,10 @@ def take_step(
             parts = parts_of(shard.batch, shard.samples, accumulate, dist.least_samples)
             for number, (part, samples) in enumerate(parts):
                 dist.begin_part(state, place, samples, number, len(parts))
-                _seed(adapter, dist, number)
+                seed_part(adapter.spec.seed, dist.step, dist.shard, number)
                 try:
                     with computing_in(adapter.spec.precision, dist.device.type):
-                        given = adapter.train_step(state, moved(part, dist.device), dist)
+                        given = train_step(state, moved(part, dist.device), dist)
                 except ShardDone:
                     continue
                 state, further = _checked(given, state)
@@ -82,9 +85,10 @@ def _checked(given: Any, state: TrainState) -> tuple[TrainState, dict[str, Any]]
     )
 
 
-def _seed(adapter: FrameworkAdapter, dist: Dist, part: int) -> None:
+def seed_part(seed: int, step: int, shard: int, part: int) -> None:
+    """Seed all generators for one call of ``train_step``."""
     more = (part,) if part else ()
-    seed_all(adapter.spec.seed, "step", dist.step, dist.shard, *more)
+    seed_all(seed, "step", step, shard, *more)
 
 
 def _undo_by_copy(adapter: FrameworkAdapter, state: TrainState) -> Callable[[], None]:

@@ -25,7 +25,9 @@ def test_three_axes_on_eight_ranks_lose_a_rank_and_a_node(agent: AgentStub) -> N
 @pytest.mark.parametrize(
     "fields", [GPT, {"entrypoint": f"{ADAPTERS}:OwnLoop", "steps": 5}], ids=["gpt", "own_loop"]
 )
-def test_slices_and_stages_on_ranks_that_fit_no_axis(agent: AgentStub, fields: dict[str, Any]) -> None:
+def test_slices_and_stages_on_ranks_that_fit_no_axis(
+    agent: AgentStub, fields: dict[str, Any]
+) -> None:
     distributed = {"mesh": {"shard": 2, "pipeline": 2, "tensor": 2}, "schedule": "zero_bubble"}
     spec = job("hybrid", 8, distributed=distributed, **fields)
     played = play(agent, spec, Kill(1, step=2), nodes="abc")

@@ -91,7 +91,9 @@ def test_an_own_train_step_and_evaluate_do_what_they_do_without_stages(agent: Ag
         ("evaluate_a_part", "1.weight.* is used outside of its layer"),
     ],
 )
-def test_what_would_be_wrong_is_refused_even_on_one_rank(agent: AgentStub, does: str, error: str) -> None:
+def test_what_would_be_wrong_is_refused_even_on_one_rank(
+    agent: AgentStub, does: str, error: str
+) -> None:
     spec = job("pipeline", 2, entrypoint=f"{ADAPTERS}:Refused", model_options={"does": does})
     with pytest.raises(RankFailed, match=error):
         play(agent, spec, nodes="a")

@@ -132,7 +132,9 @@ class LocalStages:
                 for rank in users:
                     if len(weight.parts) > 1 or rank not in holders:
                         source = self._nearest(holders, rank)
-                        deliveries.append(Delivery((weight, piece), part.sizes, dtype, (source,), (rank,)))
+                        deliveries.append(
+                            Delivery((weight, piece), part.sizes, dtype, (source,), (rank,))
+                        )
         return self._transport.plan(deliveries)
 
     def _nearest(self, holders: tuple[int, ...], rank: int) -> int:

@@ -31,6 +31,7 @@ from distroml.runtime.training.mesh.teams import Team
 from distroml.runtime.training.metrics import as_metrics
 from distroml.runtime.training.scaled_loss import unscaled
 from distroml.runtime.training.state.precision import computing_in
+from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import seed_part
 from distroml.runtime.training.step_start import StepStart
@@ -120,7 +121,9 @@ class Passes:
         self._mail.finish()
         return reports
 
-    def _deal(self, shards: Sequence[LocalBatch], wants_outputs: bool) -> list[tuple[int, int, int]]:
+    def _deal(
+        self, shards: Sequence[LocalBatch], wants_outputs: bool
+    ) -> list[tuple[int, int, int]]:
         """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
         awaited = []
         for shard, local in zip(self._dist.shards.mine, shards, strict=True):
@@ -144,7 +147,9 @@ class Passes:
             micro_batch = self._mail.read(("batch", shard, part), team.readers[shard])
             if micro_batch is None:
                 return
-            one = _Pass(team, action.stage, shard, part, micro_batch.samples, micro_batch.ends_shard)
+            one = _Pass(
+                team, action.stage, shard, part, micro_batch.samples, micro_batch.ends_shard
+            )
             self._forward(one, action, micro_batch)
             if one.samples:  # a stand-in is computed for the names of its metrics alone
                 self._open[key] = one
@@ -205,7 +210,9 @@ class Passes:
         one.is_called, device = True, self._dist.device
         if one.stage:
             # Generators other than torch's would repeat what the first stage drew.
-            seed_part(self._adapter.spec.seed, self._state.step, one.shard, one.part, f"stage {one.stage}")
+            seed_all(
+                self._adapter.spec.seed, "stage", self._state.step, one.shard, one.part, one.stage
+            )
             calls.set_random_state(report.random, device)
             one.inputs = _differentiable(report.outputs)
             args, kwargs = (_cloned(report.outputs),), {}  # a leaf cannot be changed in place

@@ -48,7 +48,11 @@ class GradientSums:
     in_step = False
 
     def __init__(
-        self, spec: JobSpec, local: LocalStages, sums: Sums, summed: Callable[[frozenset[str]], None]
+        self,
+        spec: JobSpec,
+        local: LocalStages,
+        sums: Sums,
+        summed: Callable[[frozenset[str]], None],
     ) -> None:
         self._local, self._sums, self._summed = local, sums, summed
         mesh = local.split.mesh
@@ -66,7 +70,9 @@ class GradientSums:
         """Whether an earlier stage needs gradients of this one's weights, so that they cannot be put off."""
         return any(stage in weight.stages[1:] for weight in self._tied)
 
-    def add(self, team: Team, action: Action, leaves: Mapping[Weight, Tensor], *, ends_shard: bool) -> None:
+    def add(
+        self, team: Team, action: Action, leaves: Mapping[Weight, Tensor], *, ends_shard: bool
+    ) -> None:
         """Take the gradients of the backward pass that ``action`` has completed."""
         terms = self._terms[team.number, action.stage]
         for weight, leaf in leaves.items():
@@ -87,7 +93,9 @@ class GradientSums:
                 wide = rounded.to(torch.promote_types(rounded.dtype, torch.float32))
                 terms[weight] = _Term(_plus(term.total, wide), term.shards + 1)
 
-    def _pass_back(self, weight: Weight, team: Team, action: Action, own: Tensor | None) -> Tensor | None:
+    def _pass_back(
+        self, weight: Weight, team: Team, action: Action, own: Tensor | None
+    ) -> Tensor | None:
         """Add up the uses of a tied weight from the last to the first, as autograd does. Only the first stage gets a sum."""
         mail, at = self._local.mail, weight.stages.index(action.stage)
         subject = "tied", weight.name, action.micro_batch
@@ -160,7 +168,9 @@ class GradientSums:
             sources = tuple(weight.users(*place)[0] for place in self._sources(weight))
             dtype = sums.wire_dtype(weight.name)
             deliveries += [
-                Delivery((weight, piece), part.sizes, dtype, sources, sums.layout.holders[piece][:1])
+                Delivery(
+                    (weight, piece), part.sizes, dtype, sources, sums.layout.holders[piece][:1]
+                )
                 for piece, part in weight.parts.items()
             ]
         return sums.transport.plan(deliveries)

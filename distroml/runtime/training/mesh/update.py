@@ -23,7 +23,9 @@ class Update:
         has_own_step: the adapter's ``train_step`` runs for the last one, and its model returns the reported outputs.
     """
 
-    def __init__(self, adapter: FrameworkAdapter, reports: Iterable[Report], *, has_own_step: bool) -> None:
+    def __init__(
+        self, adapter: FrameworkAdapter, reports: Iterable[Report], *, has_own_step: bool
+    ) -> None:
         self._adapter, self._has_own_step = adapter, has_own_step
         self._reports = deque(reports)
 
