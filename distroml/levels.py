@@ -161,7 +161,6 @@ OPTIONS: Final[dict[str, int]] = {
 
 VALUES: Final[dict[str, tuple[int, tuple[object, ...]]]] = {
     "distributed.strategy": (6, ("data_parallel",)),
-    "distributed.backend": (6, ("gloo", "nccl")),
     "resources.gpus_per_worker": (6, (0,)),
     "compression.enabled": (6, (False,)),
 }
