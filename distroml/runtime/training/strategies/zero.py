@@ -56,19 +56,7 @@ class Zero(ShardedStrategy):
         return self.has_own_step or bool(_sparse(state.model)) or not is_all_sharded
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
-        """Splits a parameter only where that is known not to change a bit of its updates."""
-        named = parameters_by_name(state.model)
-        unsplit = _sparse(state.model)
-        for optimizer in optimizers_of(state).values():
-            if not is_known(optimizer):
-                unsplit.update(parameters_of(optimizer))
-            elif isinstance(optimizer, torch.optim.SGD):  # its fused kernel, in half precision
-                unsplit.update(one for one in parameters_of(optimizer) if one.element_size() == 2)
-        return balanced(
-            {name: named[name] for name in saved_names(state.model)},
-            self.spec.resources.workers,
-            {*whole, *(name for name, one in named.items() if one in unsplit)},
-        )
+        return cut_of(state, self.spec.resources.workers, whole)
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
@@ -115,6 +103,22 @@ class Zero(ShardedStrategy):
         if self.spec.distributed.gather_after_update:
             self._weights.gather()
         super().after_update(names)
+
+
+def cut_of(state: TrainState, pieces: int, whole: Collection[str]) -> Cut:
+    """Splits a parameter only where that is known not to change a bit of its updates."""
+    named = parameters_by_name(state.model)
+    unsplit = _sparse(state.model)
+    for optimizer in optimizers_of(state).values():
+        if not is_known(optimizer):
+            unsplit.update(parameters_of(optimizer))
+        elif isinstance(optimizer, torch.optim.SGD):  # its fused kernel, in half precision
+            unsplit.update(one for one in parameters_of(optimizer) if one.element_size() == 2)
+    return balanced(
+        {name: named[name] for name in saved_names(state.model)},
+        pieces,
+        {*whole, *(name for name, one in named.items() if one in unsplit)},
+    )
 
 
 def _sparse(model: nn.Module) -> set[nn.Parameter]:
