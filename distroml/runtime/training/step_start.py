@@ -20,7 +20,7 @@ class StepStart:
         self._values = copy.deepcopy(state.values)
         self._scale = copy.copy(state.loss_scale)
         self._options = [_options_of(group) for group in param_groups_of(state)]
-        self.options_digest = zlib.crc32(repr(list(map(_numbers_of, self._options))).encode())
+        self.options_digest = zlib.crc32(repr(list(map(numbers_of, self._options))).encode())
         """Equal on ranks with the same learning rates and other options."""
         self._modes = [(module, module.training) for module in modules]
 
@@ -42,7 +42,7 @@ def _options_of(group: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _numbers_of(options: dict[str, Any]) -> dict[str, list[float]]:
+def numbers_of(options: dict[str, Any]) -> dict[str, list[float]]:
     """The options that are numbers, of whatever kind, or tuples of them."""
     found = {}
     for name, value in options.items():
