@@ -143,6 +143,7 @@ FIELDS: Final[dict[str, int]] = {
     "Distributed.gather_after_update": 6,
     "Distributed.schedule": 6,
     "Distributed.sync_every_n_steps": 6,
+    "Distributed.copy_every_n_syncs": 6,
     "Distributed.outer_lr": 6,
     "Distributed.outer_momentum": 6,
     "Distributed.servers": 6,

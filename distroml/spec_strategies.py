@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 MAX_WORKERS: Final = 1024
 MAX_COPIES: Final = 4
 MAX_INTERVAL_STEPS: Final = 1_000_000
+MAX_ROUND_STEPS: Final = 2000
+"""Local steps between two meetings. Their metrics are reported at once, and must fit what a worker keeps of them."""
 
 STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": ("reduction",),
@@ -26,8 +28,8 @@ STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "pipeline": ("copies", "mesh", "schedule", "reduction"),
     "tensor": ("copies", "mesh"),
     "hybrid": ("copies", "mesh", "schedule"),
-    "local_sgd": ("copies", "sync_every_n_steps"),
-    "diloco": ("copies", "sync_every_n_steps", "outer_lr", "outer_momentum"),
+    "local_sgd": ("copies", "sync_every_n_steps", "copy_every_n_syncs"),
+    "diloco": ("copies", "sync_every_n_steps", "copy_every_n_syncs", "outer_lr", "outer_momentum"),
     "parameter_server": ("copies", "servers", "max_staleness"),
 }
 """Each strategy, with those fields of ``distributed`` that it reads and others do not."""
@@ -55,6 +57,9 @@ METHODS: Final[dict[str, tuple[str, ...]]] = {
 DEFAULT_METHOD: Final = "bf16"
 COMPRESSES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": tuple(METHODS),
+    "local_sgd": ("bf16", "fp16"),
+    "diloco": ("bf16", "fp16"),
+    "parameter_server": ("bf16", "fp16"),
     "zero": ("bf16", "fp16"),
     "fsdp": ("bf16", "fp16"),
     "pipeline": ("bf16", "fp16"),
@@ -125,8 +130,20 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         str, Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}")
     ] = "1f1b"
     sync_every_n_steps: Annotated[
-        _Steps, Meta(description="local_sgd and diloco: steps that each worker takes by itself")
+        int,
+        Meta(
+            ge=1,
+            le=MAX_ROUND_STEPS,
+            description="local_sgd and diloco: steps that each worker takes by itself",
+        ),
     ] = 20
+    copy_every_n_syncs: Annotated[
+        _Steps,
+        Meta(
+            description="local_sgd and diloco: rounds between copies of a worker's optimizer state to another one; a recovery "
+            "repeats the steps since the last copy"
+        ),
+    ] = 5
     outer_lr: Annotated[
         float, Meta(gt=0.0, le=10.0, description="diloco: learning rate of the outer optimizer")
     ] = 0.7
@@ -240,6 +257,12 @@ def check_strategy(spec: JobSpec) -> None:
     _check_read("distributed", distributed, distributed.kind, STRATEGIES, also)
     if distributed.kind in MESH_AXES:
         _check_mesh(spec)
+    if distributed.kind == "parameter_server" and spec.precision == "fp16":
+        raise InvalidSpec(
+            "precision 'fp16' does not work with the strategy 'parameter_server': workers would learn too late that gradients "
+            "have overflowed. Use bf16.",
+            field="precision",
+        )
     if distributed.servers > workers:
         raise InvalidSpec(
             f"distributed.servers ({distributed.servers}) must not exceed resources.workers ({workers}): the servers are "
