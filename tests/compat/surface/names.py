@@ -27,7 +27,7 @@ CATCHABLE = ("builtins", "distroml.errors")
 """Where classes of errors are from that people name in ``except``."""
 CALLED = frozenset({"__enter__", "__aenter__"})
 """Names with underscores that users call all the same."""
-_OVERLOADED_LATER = {"CheckpointManager.save_async", "Communicator.all_gather"}
+_OVERLOADED_LATER = {"CheckpointManager.save_async"}
 """Their first overload is what was recorded; the others return something else only for new kinds of arguments."""
 
 NOT_FOR_USERS = {

@@ -9,7 +9,6 @@ from __future__ import annotations
 import operator
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import overload
 
 import torch
 from torch import Tensor
@@ -53,21 +52,15 @@ class Communicator:
         self._meet(f"all_reduce({_describe(own)}, op={op})", own).all_reduce_in_order(own, op)
         return _overwrite(values, own)
 
-    @overload
-    def all_gather(self, values: Sequence[float]) -> list[list[float]]: ...
+    def all_gather(self, values: Sequence[float]) -> list[list[float]]:
+        """The numbers (as many on each rank) of all ranks, in rank order, as float64."""
+        return self._gather_numbers(torch.as_tensor(values, dtype=torch.float64).detach()).tolist()
 
-    @overload
-    def all_gather(self, values: Tensor) -> Tensor: ...
-
-    def all_gather(self, values: Tensor | Sequence[float]) -> Tensor | list[list[float]]:
-        """The ``values`` (as many on each rank) of all ranks, in rank order.
-
-        A tensor gives one of shape [world_size, *values.shape]; numbers give lists of float64.
-        """
-        if not isinstance(values, Tensor):
-            return self._gather_numbers(torch.tensor(values, dtype=torch.float64)).tolist()
-        own = self._copy("all_gather", values)
-        return self._meet(f"all_gather({_describe(own)})", own).all_gather(own).to(values.device)
+    def all_gather_tensor(self, values: Tensor) -> Tensor:
+        """The ``values`` of all ranks, in one tensor of shape [world_size, *values.shape]."""
+        own = self._copy("all_gather_tensor", values)
+        group = self._meet(f"all_gather_tensor({_describe(own)})", own)
+        return group.all_gather(own).to(values.device)
 
     def reduce_scatter(self, values: Tensor, op: str = "sum") -> Tensor:
         """This rank's rows of what ``all_reduce`` would give, cut as by ``tensor_split(world_size)``."""
@@ -126,7 +119,7 @@ class Communicator:
         """Raise if this is no time to wait for other ranks."""
 
     def _gather_numbers(self, numbers: Tensor) -> Tensor:
-        return self.all_gather(numbers)
+        return self.all_gather_tensor(numbers)
 
     def _copy(self, call: str, values: object) -> Tensor:
         """Begin a call. Returns its tensor in contiguous memory of its own that the backend can reach."""

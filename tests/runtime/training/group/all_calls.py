@@ -33,7 +33,7 @@ def _check(group: Communicator, rows: int, device: torch.device) -> None:
     rounded_once = sum(half[1:], half[0].float()).bfloat16()
     assert torch.equal(group.all_reduce(half[rank]), rounded_once)
     assert group.all_reduce(torch.tensor(2, device=device), "product") == 2**size
-    assert torch.equal(group.all_gather(of[rank] > 0), of > 0)
+    assert torch.equal(group.all_gather_tensor(of[rank] > 0), of > 0)
     assert group.all_gather([rank, 0.1]) == [[one, 0.1] for one in range(size)]
     assert torch.equal(group.broadcast(torch.nn.Parameter(of[rank].clone()), 1), of[1])
     came = group.send_recv(of[rank], to=(rank + 1) % size, source=(rank - 1) % size)

@@ -35,7 +35,8 @@ def test_one_rank_needs_nobody() -> None:
     for call in (dist.all_reduce, dist.reduce_scatter, dist.broadcast):
         assert torch.equal(call(ONES.clone()), ONES)
     assert torch.equal(dist.send_recv(ONES, 0, 0), ONES)
-    assert torch.equal(dist.all_gather(ONES), ONES[None])
+    assert torch.equal(dist.all_gather_tensor(ONES), ONES[None])
+    assert dist.all_gather(ONES) == [ONES.tolist()]
 
 
 @pytest.mark.parametrize(
@@ -45,8 +46,8 @@ def test_one_rank_needs_nobody() -> None:
         (lambda dist: dist.all_reduce(ONES, "avg"), "no op 'avg'; use 'sum', 'mean'"),
         (lambda dist: dist.all_reduce(ONES.long(), "mean"), "mean in a tensor of torch.int64"),
         (lambda dist: dist.all_reduce(ONES.bool()), "sum in a tensor of torch.bool"),
-        (lambda dist: dist.all_gather(ONES.to_sparse()), "needs a dense tensor"),
-        (lambda dist: dist.all_gather(2 * torch.nn.Parameter(ONES)), "No gradient flows"),
+        (lambda dist: dist.all_gather_tensor(ONES.to_sparse()), "needs a dense tensor"),
+        (lambda dist: dist.all_gather_tensor(2 * torch.nn.Parameter(ONES)), "No gradient flows"),
         (lambda dist: dist.reduce_scatter(ONES[0]), "cannot cut one number"),
         (lambda dist: dist.broadcast(ONES, 1), "rank 1; the ranks are 0 to 0"),
         (lambda dist: dist.recv(ONES, None), "rank None"),
@@ -67,7 +68,7 @@ def test_a_wrong_call_says_what_is_wrong(call: Call, said: str) -> None:
         (lambda dist: dist.broadcast(ONES, dist.rank), "source=0.*source=1"),
         (lambda dist: dist.send(ONES, 1 - dist.rank), "from 0 to 1.*from 1 to 0"),
         (
-            lambda dist: dist.recv(ONES, 0) if dist.rank else dist.all_gather(ONES),
+            lambda dist: dist.recv(ONES, 0) if dist.rank else dist.all_gather_tensor(ONES),
             "gather.*message",
         ),
         (lambda dist: dist.subgroup([dist.rank, 1 - dist.rank]).all_gather([1]), r"\[1, 0\]"),
@@ -88,7 +89,7 @@ def test_a_subgroup_of_an_earlier_generation_is_an_error_and_no_lost_rank() -> N
     assert kept is not None
     dist.group.close()
     with pytest.raises(DistroMLError, match="from before the ranks changed"):
-        kept.all_gather(ONES)
+        kept.all_gather_tensor(ONES)
 
 
 def test_ranks_that_wait_for_a_killed_one_go_on_with_the_same_bits(agent: AgentStub) -> None:
