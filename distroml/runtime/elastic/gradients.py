@@ -11,11 +11,15 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 
 from distroml.runtime.elastic.peers import gather
+from distroml.runtime.training.compression.feedback import ErrorFeedback
+from distroml.runtime.training.compression.sums import Compressor
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
+from distroml.runtime.training.gradients.layout import BucketSum
 from distroml.runtime.training.gradients.reduction import Line, OrderedSum
 from distroml.runtime.training.group.device_group import DeviceGroup
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
+from distroml.spec import Compression
 
 _UNUSED, _SPARSE, _DENSE = range(3)
 """What a rank has for a parameter; the largest of all ranks counts."""
@@ -25,7 +29,7 @@ class BackwardWatch:
     """Notes which parameters get gradients, and calls ``ended`` before each ``backward()`` returns."""
 
     def __init__(self, parameters: list[nn.Parameter], ended: Callable[[], None]) -> None:
-        self._ended = ended
+        self._parameters, self._ended = parameters, ended
         self._touched: set[int] = set()
         self._queued = False
         self._hooks = []
@@ -42,6 +46,10 @@ class BackwardWatch:
         """The indexes of the parameters that got gradients since the last call."""
         touched, self._touched, self._queued = self._touched, set(), False
         return touched
+
+    def has_touched(self, parameters: list[nn.Parameter]) -> bool:
+        """Whether one of them got a gradient since ``take``."""
+        return not {self._parameters[index] for index in self._touched}.isdisjoint(parameters)
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -66,14 +74,25 @@ class GradientMean:
     """
 
     def __init__(
-        self, group: RankGroup, parameters: list[nn.Parameter], device: torch.device
+        self,
+        group: RankGroup,
+        parameters: list[nn.Parameter],
+        device: torch.device,
+        compression: Compression,
+        feedback: ErrorFeedback,
     ) -> None:
         self._group, self._parameters, self._device = group, parameters, device
         line: Line = group
         if device.type == "cuda" and group.world_size > 1:
             line = DeviceGroup(group, device)
             line.open()
-        self._sum = OrderedSum(line, LogicalShards(group.world_size, group.rank, group.world_size))
+        shards = LogicalShards(group.world_size, group.rank, group.world_size)
+        self._sum: BucketSum = OrderedSum(line, shards)
+        self._names = {one: str(index) for index, one in enumerate(parameters)}
+        self._compressor: Compressor | None = None
+        if compression.enabled:
+            self._compressor = Compressor(compression, line, shards, group.traffic, feedback)
+            self._sum = self._compressor.wrap(self._sum, self._names)
         self._buckets: list[Bucket] = []
         self._placed: set[nn.Parameter] = set()
 
@@ -92,6 +111,8 @@ class GradientMean:
                 self._reduce(bucket, places)
             for place, one in places.items():
                 _put(one, bucket.gradient(place), sparse=used[one] == _SPARSE)
+        if self._compressor is not None:
+            self._compressor.accept({one: self._names[one] for one in used})
 
     def _used_anywhere(self, touched: set[int]) -> dict[nn.Parameter, int]:
         mine = bytearray(len(self._parameters))

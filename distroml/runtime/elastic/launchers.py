@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import torch.distributed as c10d
+from msgspec.structs import replace
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.link import PROGRESS_INTERVAL_S, end_process
@@ -22,6 +23,7 @@ from distroml.runtime.control.messages import (
     Stop,
 )
 from distroml.runtime.control.protocol import address_key
+from distroml.runtime.elastic.options import within_job
 from distroml.runtime.script.relay_wire import (
     Channel,
     HandOver,
@@ -32,6 +34,7 @@ from distroml.runtime.script.relay_wire import (
 )
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.spec import JobSpec, Resources
 
 
 def place_in_environment() -> tuple[int, int]:
@@ -44,9 +47,15 @@ class Standalone:
 
     recovers = False
     handover_path: Path | None = None
+    nodes: tuple[str, ...] = ()
 
     def __init__(self) -> None:
         self.stop = threading.Event()
+
+    def options(self, own: JobSpec) -> JobSpec:
+        """The script's own. No rank is replaced, so none needs a buddy."""
+        resources = Resources(workers=place_in_environment()[1])
+        return replace(own, resources=resources, distributed=replace(own.distributed, copies=1))
 
     def next_group(self, waiting: Waiting) -> RankGroup:
         """The only group.
@@ -90,11 +99,14 @@ class Worker:
     """
 
     recovers = True
+    _welcome: Welcome
 
     def __init__(self, address: str, progress: Callable[[], Progress]) -> None:
         self.stop = threading.Event()
         """The ranks are to save and end at the next step boundary."""
         self.handover_path: Path | None = None
+        self.nodes: tuple[str, ...] = ()
+        """The node of each rank of the newest group, if known."""
         self._progress = progress
         self._channel = Channel(_connect(address))
         self._group: RankGroup | None = None
@@ -110,10 +122,15 @@ class Worker:
         if (answer := self._answers.get()) is None:
             return None
         join, group = answer
+        self.nodes = join.nodes
         os.environ.update(
             RANK=str(join.rank), LOCAL_RANK=str(join.local_rank), WORLD_SIZE=str(join.world_size)
         )
         return group
+
+    def options(self, own: JobSpec) -> JobSpec:
+        """The script's ``own`` with those of the job, which are known from the first group on."""
+        return within_job(own, self._welcome)
 
     def report(self) -> None:
         """Say now where the rank is."""
@@ -140,7 +157,7 @@ class Worker:
         group = self._group
         match message:
             case Welcome(handover_path=path):
-                self.handover_path = Path(path)
+                self.handover_path, self._welcome = Path(path), message
             case Join(generation=generation, rank=rank, world_size=world_size, host=host):
                 self.stop.clear()
                 self._group = RankGroup(generation, rank, world_size, host, self._publish)

@@ -2,7 +2,7 @@
 
 A step is committed by an exchange at its end, in which each rank hands the others what only it has: its generators, buffers and
 values. So whoever has committed a step can replace any rank. A rank whose exchange broke goes back to its snapshot, or takes that
-of one that got through.
+of one that got through. With ``zero`` or error feedback no rank has everything; see ``piece_keeping``.
 
 The body of a ``for`` loop cannot be left from outside. After a failure it runs to its end without the others, and what it did is
 undone.
@@ -20,6 +20,7 @@ from typing import NoReturn
 
 import msgspec
 import torch
+from torch import nn
 
 from distroml.errors import DistroMLError
 from distroml.reports import Marks, StepTiming, WorkerPhase
@@ -28,16 +29,21 @@ from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import end_process
 from distroml.runtime.control.messages import Progress
 from distroml.runtime.elastic.gradients import BackwardWatch, GradientMean
+from distroml.runtime.elastic.keeping import Keeping
 from distroml.runtime.elastic.launchers import Standalone, Worker
 from distroml.runtime.elastic.peers import compare
+from distroml.runtime.elastic.piece_keeping import PieceKeeping, StateLost
+from distroml.runtime.elastic.pieces import FeedbackPieces, ShardedOptimizers
 from distroml.runtime.elastic.saving import Saver
-from distroml.runtime.elastic.settlement import SCRATCH, Holdings, settle
-from distroml.runtime.elastic.snapshot import Snapshot, write
+from distroml.runtime.elastic.settlement import SCRATCH, Meeting
 from distroml.runtime.elastic.state import State
 from distroml.runtime.script.relay_wire import Waiting
+from distroml.runtime.training.compression.feedback import ErrorFeedback
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.timing import StepClock
+from distroml.runtime.training.traffic_meter import TrafficMeter
+from distroml.spec import JobSpec
 
 STOPPED_EXIT = 128 + signal.SIGTERM
 """The exit code of any script that ends on SIGTERM."""
@@ -45,7 +51,7 @@ ORDER_TIMEOUT_S = 10.0
 """How long a rank that is about to end waits for its own worker to learn why."""
 COMPARE_EVERY = 100
 """Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
-_STOP, _BUFFERS, _PARAMETERS = "#stop", "#buffers", "#parameters"
+_STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
 
 
 class Member:
@@ -54,7 +60,10 @@ class Member:
     Args:
         address: of the worker's relay; empty: not running in a job.
         is_pinned: whether the script may have its rank in a variable.
+        options: the strategy and compression that the script asks for.
     """
+
+    _gradients: GradientMean
 
     def __init__(
         self,
@@ -63,6 +72,7 @@ class Member:
         address: str,
         saver: Saver | None,
         is_pinned: Callable[[], bool],
+        options: JobSpec,
     ) -> None:
         self._state, self._total_steps = state, total_steps
         self._saver, self._is_pinned = saver, is_pinned
@@ -72,10 +82,9 @@ class Member:
         self.syncs = True
         """Whether a backward pass ends with the mean of all ranks."""
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
-        self._gradients = GradientMean(self.group, state.parameters, state.device)
+        self._spec, self._feedback = options, ErrorFeedback()
         self._watch = BackwardWatch(state.parameters, self._after_backward)
-        self._snapshot: Snapshot | None = None
-        self._settled_in = 0
+        self._keeping = Keeping(state, saver)
         self._marks = Marks()
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
@@ -89,22 +98,29 @@ class Member:
             SystemExit: the job is stopped or moved, and the state is saved.
         """
         try:
+            self._await_generation()
+            self._take_options()
             while True:
-                self._await_generation()
                 with suppress(CollectiveBroken):
                     self._meet()
                     yield from self._train()
                     break
+                self._await_generation()
+        except StateLost as lost:
+            self.step = 0
+            self._hand_over(str(lost))
         except GeneratorExit:
             # A ``break`` or an error. What follows the loop must not go on with a step that does not count.
             if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
-            if not self.group.broken and self._has_threads():
-                self._save(last=True)
+            # After an error the other ranks would not come.
+            can_save = not self._keeping.needs_others_to_save
+            if can_save and not self.group.broken and self._has_threads():
+                self._keeping.save(self.group)
             raise
         finally:
             self._watch.close()
-            self._snapshot = None
+            self._keeping.close()
             if self._has_threads():
                 self._launcher.leave()
         if self.step < self._total_steps:
@@ -137,18 +153,26 @@ class Member:
         self._marks, self._timing = Marks(left_at=left_at), None
         self.group = group
 
+    def _take_options(self) -> None:
+        state, saver = self._state, self._saver
+        self._spec = spec = self._launcher.options(self._spec)
+        if spec.distributed.kind == "zero":
+            self._keeping = PieceKeeping(
+                state, saver, ShardedOptimizers(state, spec, self._after_update)
+            )
+        elif spec.compression.has_error_feedback:
+            self._keeping = PieceKeeping(state, saver, FeedbackPieces(state, spec, self._feedback))
+
     def _meet(self) -> None:
-        group, state, handover = self.group, self._state, self._launcher.handover_path
+        group, state, launcher = self.group, self._state, self._launcher
         group.open()
-        self._gradients = GradientMean(group, state.parameters, state.device)
+        self._gradients = GradientMean(
+            group, state.parameters, state.device, self._spec.compression, self._feedback
+        )
         met_at = host_time()
-        paths = [one for one in (self._saver.path if self._saver else None, handover) if one]
-        held = Holdings(self._snapshot, self._settled_in, paths)
-        self._snapshot, source = settle(group, state, self._total_steps, held)
-        self._settled_in, self.step = group.generation, self._snapshot.step
-        state.restore(self._snapshot, group.rank)
-        if handover is not None:
-            handover.unlink(missing_ok=True)
+        nodes = launcher.nodes or ("",) * group.world_size
+        meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
+        self.step, source = self._keeping.resume(group, meeting)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} goes on after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
@@ -156,9 +180,9 @@ class Member:
     def _hand_over(self, why: str) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
         say(f"distroml: the script starts anew with the state of step {self.step}: {why}")
-        if self._snapshot is not None and self._launcher.handover_path is not None:
+        if self._launcher.handover_path is not None:
             try:
-                write(self._snapshot, self._launcher.handover_path)
+                self._keeping.hand_over(self._launcher.handover_path)
             except DistroMLError as error:
                 say(str(error))
         self._launcher.leave()
@@ -168,7 +192,7 @@ class Member:
     # --- within one --------------------------------------------------------------------------------------------
 
     def _train(self) -> Iterator[int]:
-        clock, stop = StepClock(), False
+        clock, meter, stop = StepClock(), TrafficMeter(self.group, self._spec), False
         while self.step < self._total_steps and not stop:
             began_s, self._waited_s = time.monotonic(), 0.0
             self.in_step = True
@@ -178,13 +202,13 @@ class Member:
                 self.in_step = False
             self._average()  # gradients left by no_sync would be lost with their rank
             stop = self._commit()
-            self._save(last=stop or self.step == self._total_steps)
+            meter.step()
             clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
-            self._timing = clock.timing()
+            self._timing = meter.added_to(clock.timing())
             if self._marks.stepped_at is None:
                 self._mark(stepped_at=host_time())
         if self._marks.stepped_at is None:
-            self._save(last=True)
+            self._keeping.save(self.group)
         self.group.barrier()  # nobody gives up the snapshot before the file has it
         if stop and self.step < self._total_steps:
             self._launcher.stop.wait(ORDER_TIMEOUT_S)
@@ -195,15 +219,27 @@ class Member:
 
     def _average(self) -> None:
         if touched := self._watch.take():
+            if self._spec.compression.has_error_feedback:
+                self._feedback.loss_scale = self._state.loss_scale()
             with self.exchanging(), torch.no_grad():
                 self._gradients.average(touched)
 
+    def _after_update(self, sharded: ShardedOptimizers, changed: list[nn.Parameter]) -> None:
+        if not self.in_step or self._watch.has_touched(changed):
+            raise DistroMLError(
+                "With the strategy 'zero' each rank updates a part of the model for all. So optimizer.step() belongs in the loop "
+                "over run.steps(), after a backward() outside of run.no_sync()."
+            )
+        with self.exchanging():
+            sharded.gather_weights()
+
     def _commit(self) -> bool:
-        """Commit the step, and return whether any rank was asked to stop."""
+        """Commit the step, save it if that is due, and return whether any rank was asked to stop."""
         state, group, done = self._state, self.group, self.step + 1
         group.check()
         state.check_unchanged()
         mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
+        mine[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
         if group.world_size > 1:
             mine[_BUFFERS] = state.buffers()
             if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
@@ -218,15 +254,12 @@ class Member:
         if len(buffers := own.pop(_BUFFERS, [])) > 1:
             state.average_buffers(buffers)
         stop = any(own.pop(_STOP))
-        if self._saver is not None:  # otherwise this is not a job, and nobody would read it
-            self._snapshot = Snapshot(done, state.shared(self._snapshot), own, group.world_size)
+        saves = any(own.pop(_SAVE)) or stop or done == self._total_steps
+        self._keeping.commit(group, done, own, saves=saves)
         self.step = done
+        if saves:
+            self._keeping.save(group)
         return stop
-
-    def _save(self, *, last: bool) -> None:
-        saver, snapshot = self._saver, self._snapshot
-        if self.group.rank == 0 and saver and snapshot and (last or saver.is_due(self.step)):
-            saver.save(snapshot)
 
     # --- telling -----------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.elastic.batches import Batches
 from distroml.runtime.elastic.launchers import place_in_environment
 from distroml.runtime.elastic.member import Member
+from distroml.runtime.elastic.options import as_spec, is_option
 from distroml.runtime.elastic.peers import gather
 from distroml.runtime.elastic.registry import Registry, check_no_process_group, reads_rank_variables
 from distroml.runtime.elastic.saving import STATE_FILE, Saver
@@ -26,6 +27,7 @@ from distroml.runtime.elastic.state import State
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.telling import count_steps
 from distroml.runtime.training.state.own_generators import GENERATORS
+from distroml.spec import JobSpec
 
 _NUMBER = struct.Struct(">d")
 _ONE_LOOP = (
@@ -41,6 +43,8 @@ def elastic(
     *others: object,
     save_every: int | None = None,
     save_to: str | os.PathLike[str] | None = None,
+    strategy: object = None,
+    compression: object = None,
     **named: object,
 ) -> Run:
     """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
@@ -53,6 +57,8 @@ def elastic(
         others, named: all else that steps change; see ``Run.register``.
         save_every: steps between two saves of the state, for when no rank survives. By default the clock decides.
         save_to: the file for that. Outside of a job nothing is saved or resumed unless one of the two is given.
+        strategy: ``"zero"`` shards the state of the optimizers over the ranks.
+        compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
 
     Raises:
         DistroMLError: something cannot be kept through a failure; says what to do instead.
@@ -68,15 +74,24 @@ def elastic(
         )
     check_no_process_group()
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
-    run = Run(registry, every, None if save_to is None else Path(save_to))
-    run.register(*others, **named)
+    given = {"strategy": strategy, "compression": compression}
+    options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
+    run = Run(registry, every, None if save_to is None else Path(save_to), options)
+    run.register(*others, **named, **given)
     return run
 
 
 class Run:
     """This rank's part in an elastic run; ``elastic`` makes it."""
 
-    def __init__(self, registry: Registry, save_every: int | None, save_to: Path | None) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        save_every: int | None,
+        save_to: Path | None,
+        options: JobSpec | None = None,
+    ) -> None:
+        self._options = options or as_spec()
         self._registry, self._save_every, self._save_to = registry, save_every, save_to
         self._values: dict[str, Any] = {}
         registry.add(self._values, "run.values")
@@ -192,7 +207,7 @@ class Run:
         saver = None
         if address or self._save_to or self._save_every:
             saver = Saver(Path(self._save_to or STATE_FILE).absolute(), self._save_every)
-        self._member = member = Member(state, total, address, saver, self._is_pinned)
+        self._member = member = Member(state, total, address, saver, self._is_pinned, self._options)
         count_steps(lambda: member.step + member.in_step)
         with register_optimizer_step_pre_hook(self._registry.check_optimizer):
             yield from member.steps()

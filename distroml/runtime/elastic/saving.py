@@ -23,7 +23,8 @@ class Saver:
     def is_due(self, step: int) -> bool:
         return step % self._every == 0 if self._every else time.monotonic() >= self._due_s
 
-    def save(self, snapshot: Snapshot) -> None:
-        began_s = time.monotonic()
+    def save(self, snapshot: Snapshot, began_s: float | None = None) -> None:
+        """``began_s``: when (monotonic) the work for it began, if that was earlier."""
+        began_s = began_s or time.monotonic()
         write(snapshot, self.path)
         self._due_s = began_s + max(LEAST_INTERVAL_S, (time.monotonic() - began_s) / TIME_SHARE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -14,8 +15,19 @@ from distroml.runtime.elastic.state import State
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.pieces.state_transfer import Transfer, pack
 from distroml.runtime.worker.standings import NO_STATE, Standing, choose_source, gather_standings
+from distroml.spec import JobSpec
 
-SCRATCH = "scratch"
+SCRATCH, SAVED = "scratch", "its saved state"
+
+
+class Meeting(NamedTuple):
+    """What a rank knows of a generation beside its group."""
+
+    total_steps: int
+    spec: JobSpec
+    """Strategy and compression."""
+    nodes: Sequence[str]
+    handover_path: Path | None
 
 
 class Holdings(NamedTuple):
@@ -29,7 +41,7 @@ class Holdings(NamedTuple):
 
 
 def settle(
-    group: RankGroup, state: State, total_steps: int, held: Holdings
+    group: RankGroup, state: State, meeting: Meeting, held: Holdings
 ) -> tuple[Snapshot, str]:
     """The snapshot that all ranks resume from, and a description of where it came from.
 
@@ -41,21 +53,35 @@ def settle(
     saved = {} if snapshot else {files.step_in(one): one for one in held.paths if one.exists()}
     # At the same step, memory wins over a file.
     position = 2 * snapshot.step + 1 if snapshot else 2 * max(saved) if saved else NO_STATE
-    mine = Standing(position, total_steps, b"", state.layout, former=held.generation)
-    standings = gather_standings(group, mine)
-    _check_agreement(standings)
+    standings = agreed_standings(group, state, meeting, position, held.generation)
     source = choose_source(standings, None)
     if source is None:
         source, origin = 0, SCRATCH
-        own = compare(group, "the start", state.own())
-        snapshot = Snapshot(0, state.shared(None), own, group.world_size)
+        snapshot = first_snapshot(group, state)
     elif standings[source].former:
         origin = f"rank {source}"
     else:
-        origin = "its saved state"
+        origin = SAVED
         if group.rank == source:
-            snapshot = _read(saved[max(saved)], state)
-    return _share(group, snapshot, source, ranks_behind(standings, source)), origin
+            snapshot = read_fitting(saved[max(saved)], state)
+    return share(group, snapshot, source, ranks_behind(standings, source)), origin
+
+
+def agreed_standings(
+    group: RankGroup, state: State, meeting: Meeting, position: int, former: int
+) -> list[Standing]:
+    """Where each rank stands; raises as ``settle`` does."""
+    options = hashlib.sha256(repr((meeting.spec.distributed, meeting.spec.compression)).encode())
+    mine = Standing(position, meeting.total_steps, options.digest(), state.layout, former=former)
+    standings = gather_standings(group, mine)
+    _check_agreement(standings)
+    return standings
+
+
+def first_snapshot(group: RankGroup, state: State) -> Snapshot:
+    """That of ranks that have made no step."""
+    own = compare(group, "the start", state.own())
+    return Snapshot(0, state.shared(None), own, group.world_size)
 
 
 def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
@@ -77,6 +103,10 @@ def _check_agreement(standings: Sequence[Standing]) -> None:
                 f"Rank 0 calls run.steps({first.total_steps}) and rank {rank} run.steps({one.total_steps}); all need "
                 "the same number."
             )
+        if one.dataset != first.dataset:
+            raise DistroMLError(
+                f"Rank {rank} has another strategy or compression than rank 0; all must give distroml.elastic the same."
+            )
         if one.model != first.model:
             raise DistroMLError(
                 f"Rank {rank} has another model than rank 0, or other registered objects; all must give "
@@ -84,7 +114,8 @@ def _check_agreement(standings: Sequence[Standing]) -> None:
             )
 
 
-def _read(path: Path, state: State) -> Snapshot:
+def read_fitting(path: Path, state: State) -> Snapshot:
+    """Raises ``DistroMLError`` where the file is damaged or of another script."""
     snapshot = files.read(path)
     if not state.fits(snapshot):
         raise DistroMLError(
@@ -94,7 +125,8 @@ def _read(path: Path, state: State) -> Snapshot:
     return snapshot
 
 
-def _share(group: RankGroup, mine: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+def share(group: RankGroup, mine: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+    """Send the snapshot of ``source`` to the ranks ``behind``."""
     transfer = Transfer(group, source, behind)
     if group.rank in behind:
         arrived = transfer.receive()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,11 @@ from distroml.runtime.training.state.tensor_bytes import tensor_view
 from distroml.runtime.training.state.train_state import StateBlob
 
 FORMAT = "1"
-_OWN = "#own"
+_OWN, _PIECES, _BEGAN = "#own", "#pieces", "#began"
 
 ByRank = dict[str, list[bytes]]
 """Encoded objects by name: one entry for each rank, or a single one where all have the same."""
+ByPiece = dict[int, StateBlob]
 
 
 @dataclass(frozen=True)
@@ -38,18 +39,31 @@ class Snapshot:
     """Modules, optimizers and gradients."""
     own: ByRank
     world_size: int
+    pieces: ByPiece = field(default_factory=dict)
+    """The tensors that this rank holds and others do not."""
+    began: tuple[int, int] = (0, 0)
+    """With pieces: the generation that last agreed on it, and the step from which that went on."""
 
     def as_blob(self) -> StateBlob:
         own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))
         tensors = self.shared.tensors | {_OWN: torch.frombuffer(own, dtype=torch.uint8)}
-        return StateBlob(tensors, self.shared.values)
+        for piece, blob in self.pieces.items():
+            tensors |= {f"{_PIECES}/{piece}/{name}": one for name, one in blob.tensors.items()}
+        more = {_PIECES: list(self.pieces), _BEGAN: list(self.began)}
+        return StateBlob(tensors, self.shared.values | more)
 
     @classmethod
     def of_blob(cls, blob: StateBlob, step: int) -> Snapshot:
-        tensors = dict(blob.tensors)
+        tensors, values = dict(blob.tensors), dict(blob.values)
         data = tensor_view(tensors.pop(_OWN))
         own, world_size = msgspec.msgpack.decode(data, type=tuple[ByRank, int])
-        return cls(step, StateBlob(tensors, blob.values), own, world_size)
+        pieces = {piece: StateBlob({}, {}) for piece in values.pop(_PIECES, ())}
+        for key in blob.tensors:
+            if key.startswith(_PIECES):
+                _, piece, name = key.split("/", 2)
+                pieces[int(piece)].tensors[name] = tensors.pop(key)
+        began = tuple(values.pop(_BEGAN, (0, 0)))
+        return cls(step, StateBlob(tensors, values), own, world_size, pieces, began)
 
 
 def write(snapshot: Snapshot, path: Path) -> None:
@@ -59,7 +73,11 @@ def write(snapshot: Snapshot, path: Path) -> None:
         DistroMLError: it cannot be written.
     """
     blob = snapshot.as_blob()
-    tensors = {name: one.cpu().contiguous() for name, one in blob.tensors.items()}
+    tensors = {
+        # Pieces may share memory, which safetensors refuses.
+        name: one.to("cpu", copy=name.startswith(_PIECES)).contiguous()
+        for name, one in blob.tensors.items()
+    }
     told = {
         "elastic": FORMAT,
         "step": str(snapshot.step),

@@ -33,7 +33,7 @@ class State:
 
     def __init__(self, registry: Registry, generators: dict[str, object]) -> None:
         model = _as_one(registry.modules)
-        self._shared = TrainState(model, registry.optimizers, model)
+        self.train_state = TrainState(model, registry.optimizers, model)
         self._trained = TrainedParameters({"": model})
         self._of_model = self._trained.all
         optimized = parameters_of(registry.optimizers.values())
@@ -44,9 +44,11 @@ class State:
         self._randomness = Randomness(generators | registry.generators | registry.modules)
         self._own = registry.others | {_RANDOM: self._randomness}
         names = repr((sorted(registry.optimizers), sorted(self._own), len(self.parameters)))
-        self.layout = hashlib.sha256(at_rest.model_sha256(self._shared) + names.encode()).digest()
+        self.layout = hashlib.sha256(
+            at_rest.model_sha256(self.train_state) + names.encode()
+        ).digest()
         """Equal where the same things are registered."""
-        at_rest.to_store(at_rest.dump(self._shared))
+        at_rest.to_store(at_rest.dump(self.train_state))
 
     def fingerprint(self) -> bytes:
         """A fingerprint that is equal on ranks with equal parameters."""
@@ -60,6 +62,11 @@ class State:
                 "The model was given other parameters within the loop, which a worker that joins would not have. Build "
                 "all layers before distroml.elastic; they may be frozen until they are needed."
             )
+
+    def loss_scale(self) -> float:
+        """The factor in the gradients, if the script has one ``GradScaler``."""
+        scalers = [one for one in self._own.values() if isinstance(one, torch.amp.GradScaler)]
+        return scalers[0].get_scale() if len(scalers) == 1 else 1.0
 
     def own(self) -> dict[str, bytes]:
         """What may differ between ranks."""
@@ -81,11 +88,10 @@ class State:
             None if one.grad is None else (one.grad.to_dense(), one.grad.is_sparse)
             for one in self.parameters
         ]
-        self._shared.values = {"gradients": gradients}
-        blob = at_rest.dump(self._shared)
-        self._shared.values = {}
-        memory = reuse.shared.tensors if reuse else {}
-        tensors = {name: _copy(one, memory.get(name)) for name, one in blob.tensors.items()}
+        self.train_state.values = {"gradients": gradients}
+        blob = at_rest.dump(self.train_state)
+        self.train_state.values = {}
+        tensors = copy_tensors(blob.tensors, reuse.shared if reuse else None)
         return StateBlob(tensors, blob.values | {_LAYOUT: self.layout.hex()})
 
     def fits(self, snapshot: Snapshot) -> bool:
@@ -94,9 +100,9 @@ class State:
     def restore(self, snapshot: Snapshot, rank: int) -> None:
         """Restore the state that ``rank`` had in the snapshot."""
         # Optimizers keep the tensors that they are given.
-        tensors = {name: one.clone() for name, one in snapshot.shared.tensors.items()}
-        at_rest.load(self._shared, StateBlob(tensors, snapshot.shared.values))
-        gradients = self._shared.values.pop("gradients")
+        tensors = copy_tensors(snapshot.shared.tensors)
+        at_rest.load(self.train_state, StateBlob(tensors, snapshot.shared.values))
+        gradients = self.train_state.values.pop("gradients")
         for parameter, saved in zip(self.parameters, gradients, strict=True):
             parameter.grad = None
             if saved is not None:
@@ -120,6 +126,12 @@ def _device_of(parameters: list[nn.Parameter]) -> torch.device:
             f"distroml.elastic needs all parameters of a rank on one device; they are on {', '.join(devices)}."
         )
     return torch.device(devices[0])
+
+
+def copy_tensors(tensors: dict[str, Tensor], reuse: StateBlob | None = None) -> dict[str, Tensor]:
+    """Copies, in the memory of a blob that is not needed any more where that fits."""
+    memory = reuse.tensors if reuse else {}
+    return {name: _copy(one, memory.get(name)) for name, one in tensors.items()}
 
 
 def _copy(tensor: Tensor, memory: Tensor | None) -> Tensor:

@@ -70,7 +70,7 @@ class ScriptWorker:
         self._own = Path(plan.run_dir) / "workers" / str(plan.worker)
         self._orders = Orders(self._alarm.ring)
         self._relayed: deque[Rendezvous] = deque()
-        self._relay = Relay(self, self._alarm.ring, self._own)
+        self._relay = Relay(self, self._alarm.ring, self._own, plan.spec)
         if plan.join is not None:
             self._take(plan.join)
         self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)

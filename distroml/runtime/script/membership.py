@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from distroml.errors import InvalidSpec
 from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.host_clock import host_time
@@ -81,7 +82,7 @@ class Membership:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
-        self._has_survivors = False
+        self._has_survivors = self._has_warned = False
         self._asked_ns = 0
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
@@ -183,6 +184,8 @@ class Membership:
         while (exit_code := program.exit_code()) is None:
             self._look(observer)
             self._check()
+            if self.progress.counted:
+                self._check_options()
             if broken := self._relay.broken:
                 return Left(broken)
             if around.orders.is_to_end(self._join.generation):
@@ -193,7 +196,29 @@ class Membership:
             around.alarm.wait(LOOK_S, urgent)
         if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
             return self._failed(program, observer, exit_code)
+        if exit_code == 0:
+            self._look(observer)
+            self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
+
+    def _check_options(self) -> None:
+        """For a script that trains or has ended: only ``distroml.elastic`` acts on a strategy or on compression.
+
+        Raises:
+            InvalidSpec: it has a process group of its own, and so will not come to that.
+        """
+        spec = self._around.plan.spec
+        if self._relay.was_used or not (
+            spec.compression.enabled or spec.distributed.kind == "zero"
+        ):
+            return
+        field = "compression" if spec.compression.enabled else "distributed.strategy"
+        text = f"{field} has no effect on a script that trains without distroml.elastic. Use that, or leave the field out."
+        if self.progress.has_process_group:
+            raise InvalidSpec(text, field=field)
+        if self._join.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            say(f"distroml: {text}")
 
     def _look(self, observer: Observer, *, final: bool = False) -> None:
         around, reserve = self._around, self._keeper.reserve

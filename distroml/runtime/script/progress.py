@@ -49,6 +49,7 @@ class ScriptProgress:
         """When (monotonic) it made its first step."""
         self.last_step_s: float | None = None
         self.meets_since_s: float | None = None
+        self.has_process_group = False
         self.counted = False
         """Whether each of its steps is seen."""
         self.timing: StepTiming | None = None
@@ -81,7 +82,7 @@ class ScriptProgress:
                 case Started():
                     self._is_python = True
                 case Meets():
-                    self.meets_since_s = now_s
+                    self.has_process_group, self.meets_since_s = True, now_s
                 case Met():
                     self._met, self.meets_since_s = True, None
                 case Saved(modified_ns=modified_ns) if self.counted:

@@ -38,6 +38,7 @@ from distroml.runtime.script.relay_wire import (
     Waiting,
     Welcome,
 )
+from distroml.spec import JobSpec
 
 HANDOVER_FILE = "handover.safetensors"
 HANDOVER_TIMEOUT_S = 60.0
@@ -57,9 +58,16 @@ class Relay:
         folder: this worker's own.
     """
 
-    def __init__(self, link: Agent, ring: Callable[[], None], folder: Path) -> None:
+    def __init__(self, link: Agent, ring: Callable[[], None], folder: Path, spec: JobSpec) -> None:
         self._link, self._ring = link, ring
-        self._welcome = Welcome(handover_path=str(folder / HANDOVER_FILE))
+        self._welcome = Welcome(
+            handover_path=str(folder / HANDOVER_FILE),
+            workers=spec.resources.workers,
+            distributed=spec.distributed,
+            compression=spec.compression,
+        )
+        self.was_used = False
+        """Whether a script has ever come."""
         self.address = f"distroml-relay-{secrets.token_hex(8)}"
         """The name of an abstract Unix socket."""
         self.progress: Progress | None = None
@@ -176,7 +184,7 @@ class Relay:
 
     def _attend(self, script: Channel) -> None:
         with self._changed:
-            self._script = script
+            self._script, self.was_used = script, True
             self._tell(self._welcome)
         try:
             for message in script.messages(FromScript):

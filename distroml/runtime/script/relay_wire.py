@@ -26,6 +26,7 @@ from distroml.runtime.control.messages import (
     RendezvousKeys,
     Stop,
 )
+from distroml.spec import Compression, Distributed
 
 ADDRESS_VARIABLE: Final = "DISTROML_RELAY"
 READ_BYTES = 65_536
@@ -49,6 +50,10 @@ class Welcome(Struct, frozen=True, tag=True, kw_only=True):
 
     handover_path: str
     """Where a script leaves its state for the next one of this worker."""
+    workers: int = 1
+    """This and what follows are from the job's specification."""
+    distributed: Distributed = Distributed()
+    compression: Compression = Compression()
 
 
 class HandOver(Struct, frozen=True, tag=True, kw_only=True):

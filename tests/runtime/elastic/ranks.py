@@ -14,6 +14,7 @@ from typing import Any
 from distroml.runtime.control.messages import Join, Rendezvous, RendezvousKeys, Vacate
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.spec import convert_spec
 from tests.warm.client import Forked, fork
 
 TIMEOUT_S = 120.0
@@ -46,12 +47,15 @@ class Seat:
 
 
 class Ranks:
-    """A job of a function of ``scripts``."""
+    """A job of a function of ``scripts``, with further ``fields`` of a specification."""
 
-    def __init__(self, folder: Path, size: int, *script: str) -> None:
+    def __init__(self, folder: Path, size: int, *script: str, **fields: Any) -> None:
+        spec = convert_spec({"script": "python train.py", "resources": {"workers": size}, **fields})
         self.folder, self._script = folder, script
         self._news = threading.Event()
-        self._all = [Seat(Relay(self, self._news.set, folder / str(one))) for one in range(size)]
+        self._all = [
+            Seat(Relay(self, self._news.set, folder / str(one), spec)) for one in range(size)
+        ]
         self.seats = list(self._all)
         """By rank in the next generation."""
         self.generation = self.started = 0

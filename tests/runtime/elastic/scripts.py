@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import random
 import signal
@@ -21,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import distroml
 from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.pieces import vote
 
 STEPS = 6
 
@@ -150,8 +152,44 @@ def plain(manner: str = "") -> Any:
     return digest(model, optimizer)
 
 
+def wide(options: str = "{}", manner: str = "") -> Any:
+    """A model that is large enough to be cut and compressed; ``options`` are arguments of ``elastic``, as JSON."""
+    if manner == "impatient":  # no worker kills a script here that has left its loop
+        patch("distroml.runtime.elastic.member.ORDER_TIMEOUT_S", 0.1).start()
+    torch.manual_seed(rank_now())
+    model = nn.Sequential(nn.Linear(256, 256), nn.BatchNorm1d(256), nn.Dropout(), nn.Linear(256, 8))
+    average = torch.optim.swa_utils.AveragedModel(model)
+    first = torch.optim.AdamW(model[0].parameters())
+    second = torch.optim.Adagrad(model[1:].parameters())
+    scheduler = torch.optim.lr_scheduler.StepLR(first, 2)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+    run = distroml.elastic(
+        model, [first, second], scheduler, scaler, average, save_every=4, **json.loads(options)
+    )
+    for step in run.steps(STEPS):
+        passing(f"start {step}")
+        model.zero_grad()
+        rank = rank_now() if manner == "pinned" else run.rank
+        overflow = math.inf if (rank, step) == (1, 2) else 1
+        with run.no_sync() if manner == "no_sync" else nullcontext():
+            scaler.scale(model(torch.randn(4, 256)).square().mean() * overflow).backward()
+        passing(f"backward {step}")
+        scaler.unscale_(first)
+        nn.utils.clip_grad_norm_(model[0].parameters(), 0.1)
+        scaler.step(first)
+        scaler.step(second)
+        scaler.update()
+        scheduler.step()
+        average.update_parameters(model)
+        passing(f"end {step}")
+    assert all(one.isfinite().all() for one in model.parameters())
+    if manner == "count":
+        return sum(slots["exp_avg"].numel() for slots in first.state.values())
+    return digest(model, scaler, average)
+
+
 def _lay_traps_in_the_runtime() -> None:
-    from distroml.runtime.elastic import member, peers
+    from distroml.runtime.elastic import member, peers, piece_keeping
 
     def before(owner: Any, name: str) -> None:
         original = getattr(owner, name)
@@ -170,10 +208,19 @@ def _lay_traps_in_the_runtime() -> None:
             raise group.break_off("the commit", "all but this rank have heard it")
         return found
 
+    def all_will_update(group: RankGroup) -> bool:
+        passed = vote.all_will_update(group)
+        vote.all_will_update(group)  # the others have heard the first one
+        if springs("missed vote"):
+            group.abort("all but this rank have heard the vote")
+            return False
+        return passed
+
     for name in ("open", "broadcast", "all_to_all", "all_gather_into"):
         before(RankGroup, name)
     before(os, "fsync")
     patch.object(member, "compare", compare).start()
+    patch.object(piece_keeping, "all_will_update", all_will_update).start()
 
 
 def main() -> None:

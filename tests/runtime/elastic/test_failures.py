@@ -2,34 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
-from functools import cache
-from typing import Any
-
 import pytest
 
-from tests.runtime.elastic.ranks import Ranks
+from tests.runtime.elastic.conftest import Start, Undisturbed
 
-Start = Callable[..., Ranks]
-Undisturbed = Callable[..., list[Any]]
 SAVED = "its saved state"
-
-
-@pytest.fixture
-def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
-    with ExitStack() as jobs:
-        yield lambda *job: jobs.enter_context(closing(Ranks(tmp_path_factory.mktemp("job"), *job)))
-
-
-@pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Undisturbed:
-    @cache
-    def results(size: int, *script: str) -> list[Any]:
-        with closing(Ranks(tmp_path_factory.mktemp("job"), size, *script)) as job:
-            return job.finish()
-
-    return results
 
 
 def test_accumulation_clipping_and_dropout_give_the_bits_of_ddp(undisturbed: Undisturbed) -> None:

@@ -280,3 +280,15 @@ async def test_a_rank_that_exits_while_the_others_wait_for_it_is_named(job):
     """
     await job.submit(source, 2, max_restarts=0, standby=False)
     assert "rank 1 exited with code 0 while other ranks" in (await job.ended("FAILED"))["reason"]
+
+
+async def test_compression_is_not_ignored_without_elastic(job):
+    await job.submit("print('trained')", compression="bf16")
+    await job.ended("COMPLETED")
+    await job.lines("distroml: compression has no effect", 1)
+
+
+async def test_zero_is_refused_for_a_script_with_its_own_process_group(job):
+    source = "import torch; torch.distributed.init_process_group('gloo')"
+    await job.submit(source, distributed={"strategy": "zero"}, standby=False)
+    assert "without distroml.elastic" in (await job.ended("FAILED"))["reason"]
