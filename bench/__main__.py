@@ -31,6 +31,7 @@ BENCHMARKS = {
     "consensus": "writes per second and their latency on three nodes with fsync, beside etcd",
     "failover": "SIGKILL of the leader to the next acknowledged write, and that none is lost, beside etcd",
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
+    "strategies": "memory, bytes, processor time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
@@ -92,7 +93,8 @@ def listing() -> str:
 
 def _module(name: str) -> ModuleType:
     # A file http.py would hide the standard library's from the scripts that are run from this folder.
-    return importlib.import_module("bench.http_reads" if name == "http" else f"bench.{name}")
+    elsewhere = {"http": "http_reads", "strategies": "strategies.parts"}
+    return importlib.import_module(f"bench.{elsewhere.get(name, name)}")
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,4 +1,4 @@
-"""The peer that keeps its survivors: torchft, a lighthouse and one torchrun per replica group of one rank.
+"""The peer that keeps its survivors: torchft, a lighthouse and one torchrun per replica group.
 
 It recovers without a checkpoint, as ours does. What the killed group would have trained until it is back is left out.
 """
@@ -37,7 +37,6 @@ LIGHTHOUSE_TIMEOUT_S = 60.0
 STEADY_TIMEOUT_S = 180.0
 """Eight processes import torch before the first step."""
 LIGHTHOUSE = {
-    "min_replicas": 2,
     "quorum_tick_ms": 10,
     "heartbeat_timeout_ms": 200,
     "join_timeout_ms": 300,
@@ -189,8 +188,9 @@ class Groups:
                 pids[rank] = event["pid"]
             elif event["step"] >= STEPS_BEFORE_KILL and event["groups"] == self.count:
                 steps[rank] = event
-        del steps[VICTIM_RANK]
-        return pids[VICTIM_RANK], steps
+        victim = min(VICTIM_RANK, self.count - 1)
+        del steps[victim]
+        return pids[victim], steps
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[Groups]:
@@ -211,13 +211,13 @@ class Groups:
             await self._told.put(ended)
 
 
-async def time_to_recover(spec: JobSpec, directory: Path) -> Recovery:
+async def time_to_recover(spec: JobSpec, directory: Path, shards: int = 1) -> Recovery:
     """SIGKILL one of the groups that train steadily; wait until all are in again, or for ``RECOVERY_TIMEOUT_S``.
 
     Raises:
         Broken: they never trained steadily.
     """
-    async with running(spec, directory) as peer:
+    async with running(spec, directory, shards) as peer:
         async with within(STEADY_TIMEOUT_S, "torchft to train steadily"):
             victim, before = await peer.steady()
         killed_at = time.monotonic()
@@ -234,17 +234,20 @@ async def time_to_recover(spec: JobSpec, directory: Path) -> Recovery:
 
 
 @asynccontextmanager
-async def running(spec: JobSpec, directory: Path) -> AsyncIterator[Groups]:
-    """A lighthouse and ``spec.resources.workers`` replica groups of one rank while the context lasts."""
-    count = spec.resources.workers
+async def running(spec: JobSpec, directory: Path, shards: int = 1) -> AsyncIterator[Groups]:
+    """A lighthouse and ``spec.resources.workers`` ranks, ``shards`` in each replica group, while the context lasts."""
+    count = spec.resources.workers // shards
+    least = count // 2
     async with AsyncExitStack() as stack:
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         log_path = place / "lighthouse.log"
         lighthouse = await stack.enter_async_context(playing("torchft_lighthouse", [], log_path))
-        address = await lighthouse.ask("serve", LIGHTHOUSE_TIMEOUT_S, **LIGHTHOUSE)
+        address = await lighthouse.ask(
+            "serve", LIGHTHOUSE_TIMEOUT_S, min_replicas=least, **LIGHTHOUSE
+        )
         script = ["bench.torchft_ddp", "--spec", torchrun.write_spec(spec, str(place))]
         script += ["--timeout-ms", str(TIMEOUT_MS), "--heartbeat-ms", str(HEARTBEAT_MS)]
-        script += ["--min-groups", str(LIGHTHOUSE["min_replicas"])]
+        script += ["--min-groups", str(least)]
         members = []
         for number, port in enumerate(free_ports(count)):
             options = ["--master-port", str(port), "--nnodes", "1", "--nproc-per-node", "1"]
@@ -254,6 +257,9 @@ async def running(spec: JobSpec, directory: Path) -> AsyncIterator[Groups]:
                 "REPLICA_GROUP_ID": str(number),
                 "NUM_REPLICA_GROUPS": str(count),
             }
+            if shards > 1:  # else its ranks would look for each other where the dead ones were
+                options = ["--standalone", "--nproc-per-node", str(shards)]
+                environ |= torchrun.OWN_STORES
             group = torchrun.launched(options, script, place, environ)
             members.append(await stack.enter_async_context(group))
         yield await stack.enter_async_context(Groups(members).listening())

@@ -1,8 +1,9 @@
-"""torchft's side of a training run: what ``bench.torchrun_ddp`` trains, as one replica group of one rank.
+"""torchft's side of a training run: what ``bench.torchrun_ddp`` trains, as one replica group.
 
 Run by ``bench.torchft`` as ``python -m torch.distributed.run ... -m bench.torchft_ddp --spec FILE``, once for each
 group, after torchft's own example: its Manager, its Gloo group, its DistributedDataParallel, a fixed share of the data for
-each group (``DistributedSampler``), and no checkpoints, since the state comes from a group that lives.
+each group (``DistributedSampler``), and no checkpoints, since the state comes from a group that lives. A group of several ranks
+shards its model with FSDP2, and torchft averages each shard's gradients over the groups: HSDP.
 
 Lines of JSON on standard output tell of completed steps: by which group, of how many groups, and how many batches
 (one for each group that took part) the weights have seen so far.
@@ -20,7 +21,7 @@ from torchft import DistributedDataParallel, Manager, ProcessGroupGloo
 
 from bench.processes import die_with_parent
 from bench.torchrun_ddp import ANNOUNCE_EVERY, Training, tell
-from distroml.spec import parse_spec
+from distroml.spec import JobSpec, parse_spec
 
 
 class Surviving(DistributedDataParallel):  # type: ignore[misc]  # it has no types
@@ -47,8 +48,11 @@ def main() -> None:
     group, groups = (int(os.environ[name]) for name in ("REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS"))
     attempt = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
     tell(pid=os.getpid(), rank=group, attempt=attempt)
-    training = Training(spec, group, groups)
+    is_sharded = int(os.environ["WORLD_SIZE"]) > 1
+    training = _sharded(spec, group, groups) if is_sharded else Training(spec, group, groups)
     model, optimizer = training.model, training.optimizer
+    # Taken once: torchft asks in another thread, where FSDP2's state_dict would disturb a forward pass.
+    weights = model.state_dict()
 
     def load_state_dict(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -58,7 +62,7 @@ def main() -> None:
     manager = Manager(
         pg=ProcessGroupGloo(timeout=timeout),
         load_state_dict=load_state_dict,
-        state_dict=lambda: {"model": model.state_dict(), "optim": optimizer.state_dict()},
+        state_dict=lambda: {"model": weights, "optim": optimizer.state_dict()},
         min_replica_size=arguments.min_groups,
         replica_id=f"group_{group}",
         hostname="127.0.0.1",
@@ -66,7 +70,7 @@ def main() -> None:
         heartbeat_interval=timedelta(milliseconds=arguments.heartbeat_ms),
         init_sync=False,  # all start from the same seed
     )
-    module = Surviving(manager, model)
+    module = model if is_sharded else Surviving(manager, model)
 
     told, discarded = 0, 0
     while manager.current_step() < training.total_steps:
@@ -75,6 +79,8 @@ def main() -> None:
         optimizer.zero_grad(set_to_none=True)
         # A discarded step is done again with its own samples, which is kinder than going on in the data.
         training.loss(module, manager.current_step()).backward()
+        if is_sharded:
+            _average(manager, model)
         if not manager.should_commit():
             discarded += 1
             told = 0
@@ -91,6 +97,21 @@ def main() -> None:
                 batches=manager.batches_committed(),
                 discarded=discarded,
             )
+
+
+def _sharded(spec: JobSpec, group: int, groups: int) -> Training:
+    # Not at the top: a group of one rank would take longer to come back.
+    from bench.strategies.torchrun_fsdp import shard
+
+    dist.init_process_group("gloo")
+    rank, shards = dist.get_rank(), dist.get_world_size()
+    return Training(spec, group * shards + rank, groups * shards, shard)
+
+
+def _average(manager: Manager, model: torch.nn.Module) -> None:
+    """Average this rank's shards of the gradients over the groups."""
+    for work in [manager.allreduce(one.grad.to_local()) for one in model.parameters()]:
+        work.wait()
 
 
 def _parse() -> argparse.Namespace:

@@ -22,6 +22,7 @@ from bench.workloads import STEPS_BEFORE_KILL, VICTIM_RANK, TrainedRun
 from distroml.spec import JobSpec
 
 ROOT = Path(__file__).resolve().parent.parent
+DDP_MODULE = "bench.torchrun_ddp"
 FIRST_STEP_TIMEOUT_S = 60.0
 RUN_TIMEOUT_S = 300.0
 RECOVERY_TIMEOUT_S = 60.0
@@ -98,12 +99,12 @@ def _read_run(stamps: Path) -> TrainedRun:
     return msgspec.json.decode(stamps.read_bytes(), type=TrainedRun)
 
 
-async def time_to_recover(spec: JobSpec, directory: Path) -> float:
+async def time_to_recover(spec: JobSpec, directory: Path, module: str = DDP_MODULE) -> float:
     """Seconds from SIGKILL of one rank until a completed step of a later attempt was read.
 
     ``RECOVERY_TIMEOUT_S`` where there was none by then, which is a lower bound.
     """
-    async with elastic(spec, directory) as peer:
+    async with elastic(spec, directory, module) as peer:
         async with within(FIRST_STEP_TIMEOUT_S, "torchrun to train steadily"):
             pid = await _steady(peer)
         killed_at = time.monotonic()
@@ -118,10 +119,14 @@ async def time_to_recover(spec: JobSpec, directory: Path) -> float:
 
 
 @asynccontextmanager
-async def elastic(spec: JobSpec, directory: Path) -> AsyncIterator[Torchrun]:
+async def elastic(
+    spec: JobSpec, directory: Path, module: str = DDP_MODULE
+) -> AsyncIterator[Torchrun]:
     """A run that tells of its steps and goes on from its last checkpoint after a failure."""
     with tempfile.TemporaryDirectory(dir=directory) as place:
-        async with _launched(spec, directory, "--announce", "--checkpoints", place) as peer:
+        async with _launched(
+            spec, directory, "--announce", "--checkpoints", place, module=module
+        ) as peer:
             yield peer
 
 
@@ -137,10 +142,12 @@ async def _steady(peer: Torchrun) -> int:
 
 
 @asynccontextmanager
-async def _launched(spec: JobSpec, directory: Path, *arguments: str) -> AsyncIterator[Torchrun]:
-    """torchrun with ``spec.resources.workers`` ranks of the plain DDP script while the context lasts."""
+async def _launched(
+    spec: JobSpec, directory: Path, *arguments: str, module: str = DDP_MODULE
+) -> AsyncIterator[Torchrun]:
+    """torchrun with ``spec.resources.workers`` ranks of ``module`` while the context lasts."""
     with tempfile.TemporaryDirectory(dir=directory) as place:
-        script = ("bench.torchrun_ddp", "--spec", write_spec(spec, place), *arguments)
+        script = (module, "--spec", write_spec(spec, place), *arguments)
         options = ("--standalone", "--nproc-per-node", str(spec.resources.workers))
         async with launched(options, script, Path(place), OWN_STORES) as peer:
             yield peer

@@ -14,6 +14,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +38,19 @@ CHECKPOINT = "state.pt"
 
 
 class Training:
-    """What one of ``world`` ranks trains: the product's model, optimizer and share of each batch."""
+    """What one of ``world`` ranks trains: the product's model, optimizer and share of each batch.
 
-    def __init__(self, spec: JobSpec, rank: int, world: int) -> None:
+    Args:
+        prepare: changes the model before it gets its optimizer.
+    """
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        rank: int,
+        world: int,
+        prepare: Callable[[nn.Module], None] | None = None,
+    ) -> None:
         self._adapter = load_adapter(spec)
         dataset = as_dataset(self._adapter.build_dataset(spec))
         self._source = IndexedBatches(dataset, spec.hyperparameters.batch_size, spec.seed)
@@ -49,6 +60,8 @@ class Training:
         )
         seed_all(spec.seed, "model")
         self.model = self._adapter.build_model(spec)
+        if prepare is not None:
+            prepare(self.model)
         self.optimizer = self._adapter.build_optimizer(spec, self.model)
 
     def loss(self, module: nn.Module, step: int) -> torch.Tensor:
@@ -59,7 +72,7 @@ class Training:
 
 def main() -> None:
     """Train ``--spec`` on the ranks that torchrun started."""
-    arguments = _parse()
+    arguments = parse_arguments()
     die_with_parent()
     spec = parse_spec(arguments.spec.read_bytes())
     torch.set_num_threads(1)
@@ -94,7 +107,8 @@ def main() -> None:
     dist.destroy_process_group()
 
 
-def _parse() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
+    """What ``bench.torchrun`` gives its scripts."""
     parser = argparse.ArgumentParser(description="plain DDP on a DistroML job specification")
     parser.add_argument("--spec", type=Path, required=True, help="JobSpec as JSON")
     parser.add_argument("--stamps", type=Path, help="where rank 0 writes when each step ended")

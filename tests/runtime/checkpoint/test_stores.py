@@ -19,6 +19,7 @@ from distroml.errors import StoreError
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
 from distroml.runtime.checkpoint.examination import survey, verify
 from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
+from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.fsspec_store import FsspecStore
 from distroml.runtime.checkpoint.stores.interface import (
@@ -236,3 +237,18 @@ def test_a_checkpoint_is_written_committed_found_and_read(
     manifest = read_manifest(store, written[0])
     read = {one.name: bytes(one.data) for one in read_tensors(store, written[0], manifest)}
     assert read == {one.name: bytes(one.data) for one in tensors}
+
+
+def test_regions_of_several_ranks_are_committed_and_read(store: CheckpointStore) -> None:
+    halves, shards = [tensor("model.a[0:2]", [1, 2]), tensor("model.a[2:4]", [3, 4])], []
+    for rank, half in enumerate(halves):
+        made, durable, _ = writer(store, rank, 2)
+        made.write(100, CURSOR, [half], None, {half.name: Region.whole([4]).chunk(rank, 2)})
+        made.wait()
+        shards += durable
+    written = write_manifest(
+        store, job_id=JOB, run_id=RUN, generation=1, shards=shards, committed_at=1.0
+    )
+    manifest = read_manifest(store, written)
+    assert [(one.name, one.shape) for one in manifest.whole_tensors()] == [("model.a", (4,))]
+    assert list(read_tensors(store, written, manifest)) == halves

@@ -1,0 +1,80 @@
+"""From SIGKILL of a rank with sharded state to the next step, on the job and the nodes of ``bench.recovery``."""
+
+from __future__ import annotations
+
+import random
+import signal
+
+from msgspec.structs import replace
+
+from bench import live_job, torchft, torchrun
+from bench.live_job import WORKERS, Recovery
+from bench.parts import Bench
+from bench.recovery import PEER_CHECKPOINT_EVERY, endless, signalling
+from bench.strategies.workload import Scale
+from bench.table import Aim, Row, alone, compare
+from bench.workloads import GLOBAL_BATCH
+from distroml.spec_strategies import Distributed, MeshShape
+
+REPLICAS = 2
+SIDES = (
+    Distributed(),
+    Distributed(strategy="zero"),
+    Distributed(strategy="fsdp"),
+    Distributed(strategy="hsdp", mesh=MeshShape(replica=REPLICAS, shard=WORKERS // REPLICAS)),
+)
+AIM = Aim("ratio", ">=", 0.667)
+"""At most 1.5 times as long as with data parallel."""
+
+
+async def measure(bench: Bench[Scale]) -> list[Row]:
+    """Beside our data parallel, and beside one kill of torchft's HSDP or else of torchrun with FSDP2 and DCP."""
+    found: dict[str, list[Recovery]] = {}
+    async with live_job.cluster_at(bench.directory) as cluster:
+        for side in SIDES:
+            bench.say(f"kill: {side.strategy}")
+            harm = signalling(random.Random(1), signal.SIGKILL)
+            async with live_job.training(cluster, replace(endless(), distributed=side)) as job:
+                found[side.strategy] = [
+                    await job.recover_from(harm) for _ in range(bench.scale.kills)
+                ]
+    unsharded = found.pop("data_parallel")
+    rows = [
+        compare(
+            f"{strategy}: kill to the next step",
+            "s",
+            "lower",
+            ours=[one.first_step_s for one in recoveries],
+            peer_name="our data_parallel",
+            peer=[one.first_step_s for one in unsharded],
+            aim=AIM,
+        )
+        for strategy, recoveries in found.items()
+    ]
+    lost = sum(one.steps_lost for recoveries in found.values() for one in recoveries)
+    rows.append(alone("steps lost in all these kills", [lost], unit="1", aim=Aim("ours", "<=", 0)))
+    if torchft.installed():
+        return rows + await _beside_torchft(bench, found["hsdp"])
+    return [*rows, await _beside_torchrun(bench, found["fsdp"])]
+
+
+async def _beside_torchft(bench: Bench[Scale], ours: list[Recovery]) -> list[Row]:
+    bench.say("kill: torchft's HSDP")
+    peer = await torchft.time_to_recover(endless(), bench.directory, shards=WORKERS // REPLICAS)
+    return torchft.rows("hsdp: kill", GLOBAL_BATCH // REPLICAS, ours, [peer])
+
+
+async def _beside_torchrun(bench: Bench[Scale], ours: list[Recovery]) -> Row:
+    bench.say("kill: torchrun with FSDP2 and DCP")
+    spec = endless(PEER_CHECKPOINT_EVERY)
+    return compare(
+        "fsdp: kill to the next step, as seen outside",
+        "s",
+        "lower",
+        ours=[one.seen_s for one in ours],
+        peer_name="torchrun, FSDP2, DCP",
+        peer=[
+            await torchrun.time_to_recover(spec, bench.directory, "bench.strategies.torchrun_fsdp")
+        ],
+        note=f"a peer that is not back within {torchrun.RECOVERY_TIMEOUT_S:g} s counts as that long; {torchft.HOW_TO_GET}",
+    )

@@ -1,0 +1,24 @@
+"""The parts by name. Not in ``__init__``, which a restarted peer imports while its time is taken."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.parts import Part, Say, run_parts
+from bench.strategies import costs, gpt, kills, link
+from bench.strategies.workload import FULL, QUICK, Scale
+from bench.table import Row
+
+PARTS: dict[str, Part[Scale]] = {
+    "costs": costs.measure,
+    "kill": kills.measure,
+    "link": link.measure,
+    "gpt": gpt.measure,
+}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)

@@ -1,0 +1,99 @@
+"""What the parts train, how much of it, and on which nodes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from bench.live_job import until_warm
+from bench.ours import RUN_TIMEOUT_S
+from bench.processes import Broken
+from bench.torchrun import ROOT
+from distroml.client import AsyncClient
+from distroml.local_cluster import LocalCluster
+from distroml.spec import JobSpec, convert_spec
+
+BATCH, CONTEXT, VOCABULARY = 8, 32, 256
+LOSS_TOLERANCE = 0.001
+"""Relative; sides that train the same end with the same loss but for rounding."""
+ENVIRON = {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+
+
+class Gpt(Struct, frozen=True):
+    """The built-in transformer under AdamW. Its batches are small, so that exchanges weigh much."""
+
+    width: int
+    layers: int
+    steps: int
+
+    def __str__(self) -> str:
+        block = 12 * self.width**2 + 13 * self.width
+        parameters = self.layers * block + (VOCABULARY + CONTEXT + 2) * self.width
+        return (
+            f"a GPT of {parameters / 1e6:.3g} million parameters, {BATCH * CONTEXT} tokens a step"
+        )
+
+    def spec(self, adapter: str, directory: Path, workers: int, **fields: Any) -> JobSpec:
+        """A job without checkpoints for a class of ``bench.strategies.adapter``, whose files are in ``directory``."""
+        model = {"width": self.width, "layers": self.layers, "context": CONTEXT}
+        document = {
+            "entrypoint": f"bench.strategies.adapter:{adapter}",
+            "model": "transformer",
+            "model_options": model | {"directory": str(directory)},
+            "dataset": "text",
+            "dataset_options": {"max_bytes": 32 * 1024, "holdout": 0.01},
+            "resources": {"workers": workers},
+            "hyperparameters": {"batch_size": BATCH, "optimizer": "adamw", "lr": 1e-4},
+            "checkpointing": {"enabled": False},
+            "steps": self.steps,
+        }
+        return convert_spec(document | fields)
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    """How much is measured."""
+
+    model: Gpt
+    """Of ``costs`` and ``link``."""
+    ranks: int = 4
+    """Of ``costs``."""
+    rounds: int
+    kills: int
+    large_model: Gpt
+    """Of ``gpt``."""
+
+
+FULL = Scale(model=Gpt(384, 6, steps=11), rounds=3, kills=7, large_model=Gpt(768, 7, steps=9))
+QUICK = Scale(model=Gpt(128, 2, steps=6), rounds=1, kills=1, large_model=Gpt(64, 2, steps=9))
+
+
+@asynccontextmanager
+async def cluster_of(directory: Path, *, nodes: int, slots: int) -> AsyncIterator[AsyncClient]:
+    """A client of nodes that are ready to fork workers."""
+    cluster = LocalCluster(directory, nodes=nodes, slots=slots, environ=ENVIRON)
+    async with cluster, cluster.client() as client:
+        await until_warm(cluster)
+        yield client
+
+
+async def completed(client: AsyncClient, spec: JobSpec) -> dict[str, Any]:
+    """The job, once it has trained to its end.
+
+    Raises:
+        Broken: it did not.
+    """
+    job: dict[str, Any] = await client.wait((await client.submit(spec))["job_id"], RUN_TIMEOUT_S)
+    if job["status"] != "COMPLETED":
+        raise Broken(
+            f"the job with {spec.distributed.strategy} is {job['status']}: {job['reason']}"
+        )
+    return job
+
+
+def in_turn(sides: Sequence[str], round_number: int) -> Sequence[str]:
+    """Who goes first changes from round to round."""
+    return sides[::-1] if round_number % 2 else sides
