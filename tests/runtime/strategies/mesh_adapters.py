@@ -11,6 +11,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 import distroml
+from distroml.runtime.training.state.hollow import is_hollow
 
 WIDTH = 8
 
@@ -22,6 +23,29 @@ class Plain(distroml.FrameworkAdapter):
     def build_dataset(self, spec: Any) -> Any:
         inputs = torch.randn(67, WIDTH, generator=torch.Generator().manual_seed(1))
         return [(row, row.argmax()) for row in inputs]
+
+
+class Counting(Plain):
+    """Reports how many tensors the fullest rank computes with, and for how many it has optimizer state."""
+
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        with torch._C.DisableTorchFunctionSubclass():
+            filled = sum(not is_hollow(one.data) for one in state.model.parameters())
+        most = dist.all_reduce(torch.tensor([filled, len(state.optimizer.state)]), "max")
+        return {"filled": most[0], "held": most[1]}
+
+
+class Recalibrating(Plain):
+    """Computes running statistics anew in ``evaluate``; its first layer keeps a result."""
+
+    def build_model(self, spec: Any) -> nn.Module:
+        first = nn.BatchNorm1d(WIDTH)
+        first.register_forward_hook(lambda layer, _, outputs: setattr(layer, "kept", outputs))
+        return nn.Sequential(first, nn.BatchNorm1d(WIDTH))
+
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        torch.optim.swa_utils.update_bn(torch.randn(2, 5, WIDTH), state.model)
+        return {}
 
 
 class Hidden(NamedTuple):
@@ -47,7 +71,8 @@ class Middle(nn.Module):
 class Net(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.entry, self.unused = Entry(WIDTH, WIDTH), nn.Parameter(torch.ones(()))
+        self.entry = Entry(WIDTH, WIDTH)
+        self.entry.unused = nn.Parameter(torch.ones(()))
         self.middle = nn.Sequential(Middle(), Middle(), Middle())
 
     def forward(self, inputs: Tensor, *, floor: float) -> Any:
@@ -114,4 +139,6 @@ class Refused(Plain):
         state.optimizer.step()
 
     def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        if self.spec.model_options["does"] == "subgroup":
+            dist.subgroup([0]).all_reduce(torch.ones(1))
         return {"part": state.model[1](torch.ones(WIDTH)).sum()}

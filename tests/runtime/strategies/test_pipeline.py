@@ -62,6 +62,24 @@ def test_running_statistics_and_a_last_batch_that_leaves_shards_empty(agent: Age
     assert played.outcome == undisturbed(agent, job(workers=3, **fields)).outcome
 
 
+def test_a_rank_has_its_own_stage_and_a_copy_of_one_other(agent: AgentStub) -> None:
+    spec = job(
+        "pipeline",
+        entrypoint=f"{ADAPTERS}:Counting",
+        hyperparameters={"optimizer": "adam"},
+        steps=3,
+    )
+    metrics = play(agent, spec, Kill(2, step=1)).outcome.metrics
+    assert (metrics["filled"], metrics["held"]) == (2, 4)
+
+
+def test_what_layers_change_beside_their_outputs(agent: AgentStub) -> None:
+    fields: dict[str, Any] = {"entrypoint": f"{ADAPTERS}:Recalibrating", "steps": 4}
+    played = play(agent, job("pipeline", 2, **fields))
+    assert played.digest == undisturbed(agent, job(workers=2, **fields)).digest
+    assert agent.log(played.ranks[0]).count("leaves results in BatchNorm1d.kept") == 1
+
+
 @pytest.mark.parametrize(
     "fields", [{"precision": "bf16"}, {"precision": "fp16"}, {"compression": "bf16"}], ids=str
 )
@@ -88,6 +106,7 @@ def test_an_own_train_step_and_evaluate_do_what_they_do_without_stages(agent: Ag
         ("skip", "only take its step in train_step, after dist.backward"),
         ("penalty", "0.weight.* is used outside of its layer"),
         ("clamp", "3.weight.* was changed before dist.backward"),
+        ("subgroup", "only collectives of all ranks"),
         ("evaluate_a_part", "1.weight.* is used outside of its layer"),
     ],
 )

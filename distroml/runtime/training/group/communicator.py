@@ -179,7 +179,7 @@ class _Subgroup(Communicator):
         self._parent, self._world = parent, parent._world
 
     def _begin(self, call: str) -> None:
-        self._parent._begin(call)
+        self._parent._begin(f"subgroup(...).{call}")
 
 
 def _check_op(call: str, op: object, values: Tensor) -> None:

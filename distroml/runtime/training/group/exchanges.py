@@ -40,8 +40,8 @@ class Exchanges(Communicator):
         super().__init__(group, device, "gloo" if device == CPU else "nccl")
         self.shards = shards
         self._meetings = meetings
-        self.before_exchange: Callable[[], None] = lambda: None
-        """For a strategy that owes other ranks something before this one may wait for them."""
+        self.before_exchange: Callable[[], None] | None = None
+        """For a strategy that owes other ranks something before this one may wait for them. All must call it."""
         self._met = 0
         """Barriers that this rank has passed in this generation."""
 
@@ -129,7 +129,13 @@ class Exchanges(Communicator):
 
     def _may_exchange(self, call: str) -> None:
         """Reject exchanges that would be correct only as long as no rank fails."""
-        self.before_exchange()
+        if self.before_exchange is not None:
+            if call.startswith(("send", "recv", "subgroup")):
+                raise DistroMLError(
+                    f"dist.{call} cannot be used here: under this strategy evaluate can use only collectives of all ranks, since "
+                    "each call of the model needs the others. Use dist.all_gather or dist.broadcast."
+                )
+            self.before_exchange()
         if not self._in_step:
             return
         if self.is_concluded:

@@ -17,7 +17,7 @@ from distroml.runtime.training.statistics import buffers_of
 
 
 class Buffers:
-    """Those that a model has at the beginning of a step."""
+    """Those that a model has at the beginning of a step or an evaluation."""
 
     def __init__(self, model: nn.Module) -> None:
         self._all = {one.path: one for one in buffers_of(dict(model.named_modules()))}
@@ -40,10 +40,18 @@ class Buffers:
                     changed[path] = present.detach()
                 one.module._buffers[one.name] = one.first
 
+    def values(self) -> dict[str, Tensor]:
+        return {path: one.present() for path, one in self._all.items()}
+
     def put(self, changed: Mapping[str, Tensor]) -> None:
         """Make the changes to the model's own buffers."""
         for path in changed.keys() & self._all.keys():
             self._all[path].put(changed[path])
+
+
+def changes(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The values that are not as ``before``."""
+    return {path: one for path, one in now.items() if not _is_same(one, before[path])}
 
 
 def merged(earlier: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.control.console import say
 from distroml.runtime.training.mesh.elsewhere import elsewhere, with_classes
 from distroml.runtime.training.mesh.messages import Mailbox
 from distroml.runtime.training.mesh.sliced import gathered
@@ -37,6 +38,7 @@ class LocalStages:
         self._shipment_of = lru_cache(MAX_PLANS)(self._plan)
         self._classes = {one: type(one) for one in pieces.parameters.values()}
         self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
+        self._unchecked = set(range(split.last_stage))
         rank = seat.group.rank
         self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
         self._leaves_at = {
@@ -94,7 +96,15 @@ class LocalStages:
         for weight, leaf in self._leaves.items():
             if weight.tensor_slice is not None:  # train_step may just have frozen its layer
                 leaf.requires_grad_(weight.parameter.requires_grad)
-        return gathered(self.split.stages[stage].forward(*args, **kwargs))
+        outputs = gathered(self.split.stages[stage].forward(*args, **kwargs))
+        if stage in self._unchecked and torch.is_grad_enabled():
+            self._unchecked.remove(stage)
+            if names := self.split.stages[stage].side_results():
+                say(
+                    f"Stage {stage} of the pipeline leaves results in {', '.join(sorted(names))}. Later stages and the loss do not "
+                    "get them. If they need them, as with an auxiliary loss, let the layers return them."
+                )
+        return outputs
 
     # --- weights -----------------------------------------------------------------------------------------------
 

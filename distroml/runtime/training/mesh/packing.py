@@ -76,6 +76,12 @@ def _within(data: Tensor, form: Form) -> Tensor:
     return elements[: torch.Size(form.shape).numel()].view(form.shape)
 
 
+def cloned(value: Any) -> Any:
+    """A copy that gradients flow through. Unlike an unpacked leaf it may be changed in place."""
+    structure, tensors = flatten(value)
+    return unflatten(structure, {name: tensor.clone() for name, tensor in tensors.items()})
+
+
 def flatten(value: Any) -> tuple[Any, dict[str, Tensor]]:
     """The structure of ``value`` as plain data, and its tensors under names that depend on the structure alone.
 

@@ -24,7 +24,7 @@ from distroml.runtime.training.mesh import calls
 from distroml.runtime.training.mesh.backward import Backward
 from distroml.runtime.training.mesh.buffers import Buffers, merged
 from distroml.runtime.training.mesh.local_stages import LocalStages
-from distroml.runtime.training.mesh.packing import flatten, unflatten
+from distroml.runtime.training.mesh.packing import cloned, flatten
 from distroml.runtime.training.mesh.schedules import Action, Kind
 from distroml.runtime.training.mesh.sums import GradientSums
 from distroml.runtime.training.mesh.teams import Team
@@ -215,13 +215,13 @@ class Passes:
             )
             calls.set_random_state(report.random, device)
             one.inputs = _differentiable(report.outputs)
-            args, kwargs = (_cloned(report.outputs),), {}  # a leaf cannot be changed in place
+            args, kwargs = (cloned(report.outputs),), {}
         outputs = self._local.forward(one.stage, args, kwargs)
         report.random = calls.random_state(device)
         if one.stage < self._split.last_stage:
             report.outputs, one.outputs = outputs, _differentiable(outputs)
             raise calls.StageDone
-        report.outputs = _cloned(outputs) if wants_outputs else None
+        report.outputs = cloned(outputs) if wants_outputs else None
         return outputs
 
     def _on_loss(self, one: _Pass, report: Report, /, loss: Tensor, **metrics: Any) -> None:
@@ -263,8 +263,3 @@ class Passes:
 
 def _differentiable(value: Any) -> list[Tensor]:
     return [tensor for tensor in flatten(value)[1].values() if tensor.requires_grad]
-
-
-def _cloned(value: Any) -> Any:
-    structure, tensors = flatten(value)
-    return unflatten(structure, {name: tensor.clone() for name, tensor in tensors.items()})

@@ -17,7 +17,7 @@ from torch import Tensor
 from distroml.runtime.training import modes
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.mesh import calls
-from distroml.runtime.training.mesh.buffers import Buffers
+from distroml.runtime.training.mesh.buffers import Buffers, changes
 from distroml.runtime.training.mesh.local_stages import LocalStages
 from distroml.runtime.training.mesh.teams import Team
 
@@ -32,6 +32,8 @@ class Call:
     training: bytes
     """The mode of each module."""
     autocast: torch.dtype | None
+    buffers: dict[str, Tensor]
+    """Those that have changed since the evaluation began."""
 
 
 @contextmanager
@@ -52,6 +54,7 @@ class _Server:
         self._local, self._device, self._mail = local, device, local.mail
         self._model = local.split.model
         self._buffers = Buffers(self._model)
+        self._at_first = {path: one.clone() for path, one in self._buffers.values().items()}
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
         """What the model returns, without gradients."""
@@ -59,12 +62,14 @@ class _Server:
         training = bytes(module.training for module in self._model.modules())
         autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
         team = self._team_of(rank)
-        call = Call(args, kwargs, calls.random_state(self._device), training, autocast)
+        buffers = changes(self._at_first, self._buffers.values())
+        call = Call(args, kwargs, calls.random_state(self._device), training, autocast, buffers)
         self._mail.send(("call", rank, 0), call, team.ranks_of(0))
         self._round(has_call=True)
         answer = self._mail.take(("answer",), self._local.reporter(team, rank))
         self._mail.finish()
         calls.set_random_state(answer.random, self._device)
+        self._buffers.put({path: self._at_first[path] for path in buffers} | answer.buffers)
         return answer.args[0]
 
     def serve(self) -> None:
@@ -91,22 +96,25 @@ class _Server:
         mail, rank = self._mail, self._mail.rank
         source = team.source(rank, stage, stage - 1) if stage else caller
         call = mail.take(("call", caller, stage), source)
-        call.args, call.kwargs = (self._compute(call, team, stage),), {}
-        call.random = calls.random_state(self._device)
+        self._compute(call, team, stage)
         if stage < self._local.split.last_stage:
             mail.send(("call", caller, stage + 1), call, team.targets(rank, stage, stage + 1))
         elif self._local.reporter(team, caller) == rank:
             mail.send(("answer",), call, [caller])
 
-    def _compute(self, call: Call, team: Team, stage: int) -> Any:
+    def _compute(self, call: Call, team: Team, stage: int) -> None:
+        """Bring a call one stage further."""
+        buffers = self._at_first | call.buffers
         with (
             modes.kept(self._model),
             torch.no_grad(),
             torch.autocast(self._device.type, call.autocast, enabled=call.autocast is not None),
             self._local.computing(team, stage),
-            self._buffers.copied({}),
+            self._buffers.copied(buffers),
         ):
             for module, training in zip(self._model.modules(), call.training, strict=True):
                 module.training = bool(training)
             calls.set_random_state(call.random, self._device)
-            return self._local.forward(stage, call.args, call.kwargs)
+            call.args, call.kwargs = (self._local.forward(stage, call.args, call.kwargs),), {}
+        call.random = calls.random_state(self._device)
+        call.buffers = changes(self._at_first, buffers)

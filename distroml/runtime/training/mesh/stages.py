@@ -9,7 +9,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter import FrameworkAdapter
@@ -23,25 +23,40 @@ class Stage:
     """The first stage takes the model's arguments, each other one what the stage before it returned."""
     parameters: frozenset[nn.Parameter]
     """Tied ones are in several stages."""
+    layers: tuple[nn.Module, ...]
+
+    def side_results(self) -> set[str]:
+        """The attributes in which a forward pass has left something that gradients could flow through."""
+        return {
+            f"{type(module).__name__}.{name}"
+            for layer in self.layers
+            for module in layer.modules()
+            for name, value in vars(module).items()
+            if isinstance(value, Tensor) and value.grad_fn is not None
+        }
 
 
 def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[Stage]:
     """Cut ``model`` into ``count`` stages with about as many parameters each.
 
-    Parameters of no layer belong to the last stage, where the loss is computed.
-
     Raises:
         DistroMLError: it cannot be cut so; says what to do.
     """
     if count == 1:
-        return [Stage(model.forward, frozenset(model.parameters()))]
+        return [Stage(model.forward, frozenset(model.parameters()), (model,))]
     layers = _checked(adapter.pipeline_layers(model), model, count)
     sizes = [sum(one.numel() for one in layer.parameters()) for layer in layers]
     groups = [layers[begin:end] for begin, end in pairwise(boundaries(sizes, count))]
     used = [{one for layer in group for one in layer.parameters()} for group in groups]
-    used[-1] |= set(model.parameters()).difference(*used)
+    unused = set(model.parameters()).difference(*used)
+    for name, parameter in model.named_parameters():
+        if parameter in unused and parameter.requires_grad:
+            raise DistroMLError(
+                f"No layer of pipeline_layers has the parameter '{name}'. Add its module, or freeze it if the model does not use it."
+            )
+    used[-1] |= unused
     return [
-        Stage(partial(_in_turn, group), frozenset(parameters))
+        Stage(partial(_in_turn, group), frozenset(parameters), tuple(group))
         for group, parameters in zip(groups, used, strict=True)
     ]
 

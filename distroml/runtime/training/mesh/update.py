@@ -12,6 +12,7 @@ from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.mesh import calls
 from distroml.runtime.training.mesh.buffers import Buffers
+from distroml.runtime.training.mesh.packing import cloned
 from distroml.runtime.training.mesh.passes import Report
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
@@ -36,7 +37,7 @@ class Update:
             if dist.is_concluded:
                 raise calls.needs_one_pass("calls the model after dist.backward")
             calls.set_random_state(report.random, dist.device)
-            return report.outputs
+            return cloned(report.outputs)
 
         def backward(*_args: Any, **_kwargs: Any) -> None:
             if dist.is_concluded:

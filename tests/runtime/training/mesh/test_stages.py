@@ -50,3 +50,12 @@ def test_layers_that_do_not_fit(more: list[Any], error: str) -> None:
 
     with pytest.raises(DistroMLError, match=error):
         stages_of(Adapter(), nn.Sequential(nn.Linear(2, 2)), 2)
+
+
+def test_a_layer_that_was_forgotten() -> None:
+    class Adapter(FrameworkAdapter):
+        def pipeline_layers(self, model: nn.Module) -> list[nn.Module]:
+            return list(model.children())[:2]
+
+    with pytest.raises(DistroMLError, match=r"No layer .* has the parameter '2.weight'"):
+        stages_of(Adapter(), nn.Sequential(*(nn.Linear(2, 2) for _ in range(3))), 2)
