@@ -16,7 +16,7 @@ GPT: dict[str, Any] = {
     "model_options": {"layers": 3, "heads": 2, "width": 8, "context": 8, "dropout": 0.1},
     "dataset": "text",
     "dataset_options": {"max_bytes": 4096},
-    "hyperparameters": {"batch_size": 14, "accumulate": 2, "clip_norm": 0.5},
+    "hyperparameters": {"batch_size": 17, "accumulate": 2, "clip_norm": 0.5},
     "steps": 5,
 }
 
@@ -116,3 +116,18 @@ def test_what_would_be_wrong_is_refused_even_on_one_rank(
     spec = job("pipeline", 2, entrypoint=f"{ADAPTERS}:Refused", model_options={"does": does})
     with pytest.raises(RankFailed, match=error):
         play(agent, spec, nodes="a")
+
+
+def test_a_tied_gradient_that_travels_once_differs_by_rounding_only(agent: AgentStub) -> None:
+    played = play(agent, job("pipeline", 3, distributed={"reduction": "fast"}, **GPT), nodes="ab")
+    whole = undisturbed(agent, job(workers=3, **GPT))
+    assert played.digest != whole.digest
+    assert played.outcome.metrics == pytest.approx(whole.outcome.metrics, rel=1e-5)
+
+
+def test_it_reads_the_checkpoints_of_data_parallel_and_the_other_way(agent: AgentStub) -> None:
+    first = play(agent, job(steps=4), nodes="a")
+    second = play(agent, job("pipeline", steps=8), nodes="ab", checkpoint=first.checkpoint)
+    third = play(agent, job(), nodes="a", checkpoint=second.checkpoint)
+    assert second.checkpoint is not None and second.checkpoint.step == 8
+    assert third.digest == undisturbed(agent, job()).digest
