@@ -110,19 +110,32 @@ class Rich(FrameworkAdapter):
         state.optimizer.step()
 
 
+class TwoOptimizers(Rich):
+    """One needs whole matrices, and the other makes its state before the first step."""
+
+    train_step = FrameworkAdapter.train_step
+    build_scheduler = FrameworkAdapter.build_scheduler
+
+    def build_optimizer(self, spec: Any, model: nn.Module) -> Any:
+        matrices, vectors = ([one for one in model.parameters() if one.ndim == n] for n in (2, 1))
+        return [torch.optim.Adafactor(matrices), torch.optim.Adagrad(vectors)]
+
+
 class MeanTeacher(Rich):
-    """An average of the weights has a part in the loss, and so in the digest."""
+    """An average of the weights and a buffer that is not persistent have a part in the loss, and so in the digest."""
 
     def build_model(self, spec: Any) -> nn.Module:
         model = super().build_model(spec)
         self.average = copy.deepcopy(model).requires_grad_(False).eval()
+        model.register_buffer("gain", torch.ones(()), persistent=False)
         return model
 
     def loss(self, outputs: Any, batch: Any) -> Tensor:
         return super().loss(outputs, batch) + functional.mse_loss(outputs, self.average(batch[0]))
 
     def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Any:
-        super().train_step(state, batch, dist)
+        state.model.gain *= 1.01
+        super().train_step(state, (batch[0] * state.model.gain, batch[1]), dist)
         for mean, now in zip(self.average.parameters(), state.model.parameters(), strict=True):
             mean.lerp_(now.detach(), 0.1)
 
@@ -140,6 +153,9 @@ class Streaming(FrameworkAdapter):
 class Misusing(Linear):
     """Does what the job's name says."""
 
+    def set_up(self, dist: Dist) -> None:
+        self.everybody = dist
+
     def build_scheduler(self, spec: Any, optimizer: Any) -> Any:
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau
         return plateau(optimizer) if spec.name == "plateau" else None
@@ -151,6 +167,8 @@ class Misusing(Linear):
         name = self.spec.name
         if name == "exchange":
             dist.all_gather([1.0])
+        if name == "kept-dist":
+            self.everybody.all_gather([1.0])
         if name == "own-rate":
             state.optimizer.param_groups[0]["lr"] = 0.1 + dist.shard
         dist.backward(self.loss(state.module(batch[0]), batch))

@@ -98,7 +98,7 @@ def test_a_rank_may_die_anywhere_in_a_meeting(agent: AgentStub) -> None:
 def test_what_is_due_within_a_round_is_done_at_its_end_and_a_checkpoint_has_every_worker(
     agent: AgentStub,
 ) -> None:
-    spec = local("Rich", steps=18, precision="fp16", hyperparameters={"accumulate": 2})
+    spec = local("TwoOptimizers", steps=18, precision="fp16", hyperparameters={"accumulate": 2})
     calm, played = undisturbed(agent, spec), play(agent, spec, Kill(ALL, step=10))
     assert played.sources == ["checkpoint of step 8"]
     assert played.digest == calm.digest
@@ -151,6 +151,7 @@ def test_a_stop_does_not_wait_for_the_end_of_a_long_round(
     ("misuse", "error"),
     [
         ("exchange", "dist.all_gather cannot be used in train_step"),
+        ("kept-dist", "workers are in other steps"),
         ("own-rate", "differed between the workers in step 2"),
         ("plateau", "cannot step a ReduceLROnPlateau"),
         ("no-length", "needs a len"),

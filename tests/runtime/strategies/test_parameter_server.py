@@ -42,12 +42,17 @@ def by_hand(steps: int) -> Tensor:
 
 
 @pytest.mark.parametrize(
-    "fields",
-    [{}, {"compression": "bf16", "hyperparameters": {"accumulate": 2}}],
-    ids=["plain", "bf16"],
+    ("adapter", "fields"),
+    [
+        ("Rich", {}),
+        (
+            "TwoOptimizers",
+            {"compression": "bf16", "hyperparameters": {"accumulate": 2, "clip_norm": 0.1}},
+        ),
+    ],
 )
-def test_without_staleness_it_is_data_parallel(agent: AgentStub, fields: Any) -> None:
-    spec = served("Rich", 3, distributed={"max_staleness": 0, "servers": 2}, **fields)
+def test_without_staleness_it_is_data_parallel(agent: AgentStub, adapter: str, fields: Any) -> None:
+    spec = served(adapter, 3, distributed={"max_staleness": 0, "servers": 2}, **fields)
     played = play(agent, spec, Kill(0, step=4, replace=False))
     plain = undisturbed(agent, job(workers=3, entrypoint=spec.entrypoint, **fields)).outcome
     assert (played.digest, played.outcome.sample_digest) == (

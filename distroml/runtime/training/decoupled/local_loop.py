@@ -20,7 +20,6 @@ from distroml.runtime.training.decoupled.reports import (
     combined,
     in_shard_order,
 )
-from distroml.runtime.training.dist import MOVE, STOP
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces.transfer import gather_values
 
@@ -67,7 +66,9 @@ class LocalTraining(DecoupledTraining):
         meeting_s = time.perf_counter() - came_s
         for tentative, shards in zip(steps, by_step, strict=True):
             self._accept(tentative, shards, meeting_s / len(steps), of_all)
-        self.clock.saw_pause(meeting_s)  # so that the next one is not taken for a hang
+        # On a slow link neither the copies that may follow nor the next meeting must be taken for a hang.
+        self.clock.saw_pause(meeting_s)
+        self.link.progress(self.position())
         return own, of_all
 
     def _train_alone(self) -> list[Tentative]:
@@ -86,7 +87,7 @@ class LocalTraining(DecoupledTraining):
             steps.append(tentative)
             if tentative.step % every == 0 or self._is_last(tentative):
                 return steps
-            if not self.flags() & (STOP | MOVE):
+            if not self.flags():
                 unasked_s = time.monotonic()
             elif time.monotonic() - unasked_s > PATIENCE_S:
                 return []

@@ -105,7 +105,8 @@ class LocalWorkers(DecoupledStrategy):
         now = self._round
         if worker != now.active:
             now.resting[now.active] = copy_of(self.adapter.serialize_state(state))
-            self.adapter.restore_state(state, now.resting.pop(worker, None) or copy_of(now.start))
+            model = now.resting.pop(worker) if worker in now.resting else copy_of(now.start)
+            self.adapter.restore_state(state, model)
             now.active = worker
         self._workers[worker].put_into(state)
         try:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from distroml.errors import DistroMLError
+from distroml.runtime.control.link import Position
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training import scheduling
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
@@ -52,6 +53,7 @@ class DecoupledTraining(Training):
 
     _solo: SoloDist
     _waited_s = 0.0
+    _accepted = 0
 
     def train(self) -> int:
         self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
@@ -59,6 +61,10 @@ class DecoupledTraining(Training):
             return super().train()
         finally:
             self._solo.close()
+
+    def position(self, *, evaluating: bool = False) -> Position:
+        """A rank that waits for its tentative steps to be accepted, one after the other, does not hang."""
+        return super().position(evaluating=evaluating)._replace(signs_of_life=self._accepted)
 
     def _solo_rules(self) -> SoloRules:
         return SoloRules(self.adapter.spec)
@@ -140,6 +146,7 @@ class DecoupledTraining(Training):
     ) -> None:
         """Make a step part of the run."""
         run, step = self.run, tentative.step
+        self._accepted += 1
         if self.source.has_ids:
             run.ledger = advance(run.ledger, step, [one.ids for one in shards])
         run.data = tentative.data

@@ -10,6 +10,7 @@ from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of
+from distroml.runtime.training.statistics import MAX_CACHE_BYTES
 from distroml.runtime.training.strategies.strategy import Strategy
 
 
@@ -25,12 +26,22 @@ class DecoupledStrategy(Strategy):
             )
         state = super().new_state()
         self.adapter.keep_first_values(state)
+        _always_save_small_buffers(state)
         return state
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> None:
         """The ``dist`` of all ranks sees no backward pass."""
+
+
+def _always_save_small_buffers(state: TrainState) -> None:
+    """A state leaves out non-persistent buffers that are as they were built, so restoring it would not reset them."""
+    assert state.built is not None
+    plain = plain_names(state.model)
+    for name, buffer in state.model.named_buffers():
+        if buffer.nbytes <= MAX_CACHE_BYTES:
+            state.built.model.unlisted.pop(plain(name), None)
 
 
 def optimized_names(state: TrainState) -> dict[str, str]:
