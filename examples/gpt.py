@@ -28,7 +28,7 @@ class Embedding(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         places = torch.arange(tokens.shape[1], device=tokens.device)
-        return torch.add(self.tokens(tokens), self.positions(places))
+        return self.tokens(tokens) + self.positions(places)
 
 
 class Block(nn.Module):
@@ -58,8 +58,7 @@ class GPT(nn.Module):
         self.head.weight = self.embedding.tokens.weight
 
     def forward(self, tokens: Tensor) -> Tensor:
-        scores: Tensor = self.head(self.norm(self.blocks(self.embedding(tokens))))
-        return scores
+        return self.head(self.norm(self.blocks(self.embedding(tokens))))
 
 
 class GPTAdapter(distroml.FrameworkAdapter):

@@ -54,7 +54,7 @@ class Hidden(NamedTuple):
 
 
 class Entry(nn.Linear):
-    def forward(self, inputs: Tensor, *, floor: float) -> Hidden:  # type: ignore[override]
+    def forward(self, inputs: Tensor, *, floor: float) -> Hidden:
         return Hidden(super().forward(inputs), inputs > floor)
 
 

@@ -38,7 +38,7 @@ def test_slices_and_stages_on_ranks_that_fit_no_axis(
 
 
 def test_tensor_slices_come_back_from_a_checkpoint_shrink_and_grow(agent: AgentStub) -> None:
-    spec = job("tensor", 3, steps=16)
+    spec = job("tensor", 3, steps=16, model_options={"layers": 1})
     events = Kill(ALL, step=6), Kill(0, step=7, exchange=20, replace=False)
     played = play(agent, spec, *events, Resize((1, "d", 0), step=10))
     assert played.steps_lost == [1, 0, 0]

@@ -129,5 +129,6 @@ def test_it_reads_the_checkpoints_of_data_parallel_and_the_other_way(agent: Agen
     first = play(agent, job(steps=4), nodes="a")
     second = play(agent, job("pipeline", steps=8), nodes="ab", checkpoint=first.checkpoint)
     third = play(agent, job(), nodes="a", checkpoint=second.checkpoint)
-    assert second.checkpoint is not None and second.checkpoint.step == 8
+    assert second.checkpoint is not None
+    assert second.checkpoint.step == 8
     assert third.digest == undisturbed(agent, job()).digest

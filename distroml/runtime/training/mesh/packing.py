@@ -135,7 +135,8 @@ def unflatten(structure: Any, tensors: dict[str, Tensor]) -> Any:
 
 def _filled(kind: Any, items: list[Any]) -> Any:
     if issubclass(kind, dict | UserDict):
-        return kind(**dict(items)) if dataclasses.is_dataclass(kind) else kind(dict(items))
+        has_fields = dataclasses.is_dataclass(kind)  # as the outputs of Hugging Face's models
+        return kind(**dict(items)) if has_fields else kind(dict(items))
     if issubclass(kind, tuple):
         return tuple.__new__(kind, items)
     if kind is list:

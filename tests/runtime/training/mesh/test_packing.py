@@ -48,7 +48,9 @@ def test_tensors_keep_strides_identity_and_their_need_of_gradients() -> None:
     for arrived, original in ((first, turned), (second, spread)):
         assert torch.equal(arrived, original)
         assert arrived.stride() == original.stride()
-    assert again is first and first.is_leaf and first.requires_grad
+    assert again is first
+    assert first.is_leaf
+    assert first.requires_grad
 
 
 def test_empty_tensors_alone() -> None:
