@@ -35,7 +35,8 @@ SLOTS = (1, 1, 0)
 SNAPSHOT_ENTRIES = 100
 """The fewest that a node takes."""
 WAIT_S = 120.0
-SHARDED = {"distributed": {"strategy": "zero"}}
+SHARDED = {"distributed": {"strategy": "tensor"}}
+"""It cuts even small tensors into regions, by rows and by columns."""
 _OF_PROCESSES = (".sock", ".log", "lock", ".tmp")
 """Ends of names of files that mean nothing once a node's processes are gone."""
 
@@ -132,7 +133,7 @@ async def _found_team(client: AsyncClient) -> None:
 async def _begin(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     """A sharded job that trains and has a checkpoint, and one that waits for its slots."""
     specs = (
-        small_job("running", steps=400, every=50) | SHARDED,
+        small_job("running", steps=150, every=20) | SHARDED,
         small_job("queued", steps=60, every=20),
     )
     jobs = {spec["name"]: (await client.submit(spec))["job_id"] for spec in specs}

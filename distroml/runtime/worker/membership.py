@@ -24,8 +24,9 @@ from distroml.runtime.training.group.device_group import DeviceGroup
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop import Training
+from distroml.runtime.training.pieces.digest import gathered_digest
 from distroml.runtime.training.run import Run
-from distroml.runtime.training.state.digest import gathered_digest, state_digest
+from distroml.runtime.training.state.digest import state_digest
 from distroml.runtime.training.state.seeding import seed_build
 from distroml.runtime.training.state.snapshot import Checkpointer
 from distroml.runtime.training.strategies.strategy import Seat

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from distroml.errors import CorruptCheckpoint
 from distroml.model import Checkpoint
+from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.stores.opening import LOCAL
 from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
@@ -30,7 +31,6 @@ from distroml.runtime.training.state.snapshot import (
     read_checkpoint,
     read_weights,
 )
-from distroml.runtime.training.strategies.strategy import STRATEGY_PREFIX
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.standings import (
     NO_STATE,

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
+from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.layout.pieces import COMMON, Layout
 from distroml.runtime.training.adapter import FrameworkAdapter
@@ -44,9 +45,6 @@ from distroml.runtime.training.step_rules import StepRules
 
 if TYPE_CHECKING:
     from distroml.runtime.training.loop import Training
-
-STRATEGY_PREFIX = "strategy."
-"""Of the names of tensors that mean something to one strategy only; the others leave them out of what they read."""
 
 
 @dataclass(frozen=True)

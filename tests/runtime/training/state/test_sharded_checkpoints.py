@@ -22,7 +22,8 @@ from distroml.runtime.checkpoint.plain_file import write_plain
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.training.state.digest import gathered_digest, state_digest
+from distroml.runtime.training.pieces.digest import gathered_digest
+from distroml.runtime.training.state.digest import state_digest
 from distroml.runtime.training.state.snapshot import (
     Checkpointer,
     read_checkpoint,
