@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 from playwright.async_api import Route, expect
 
 from distroml.commands import FailGeneration
@@ -18,6 +19,7 @@ from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
 from tests.http.node import Api, MemoryNode, log_line, metric, served
 from tests.http.test_jobs import finish
+from tests.http.test_recovery_metrics import TIMING
 from tests.http.test_streams import running
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -99,6 +101,14 @@ async def test_a_sharded_job_shows_who_holds_its_pieces(api: Api, tab: Tab) -> N
     await tab.shows("strategy fsdp")
     await tab.shows("all copies on node a")
     await expect(tab.rows("Workers", "0, 1")).to_have_count(2)
+
+
+async def test_workers_show_what_they_send(api: Api, tab: Tab) -> None:
+    job_id, reports = running(api.node), api.node.reports
+    workers = tuple(replace(fact, timing=TIMING) for fact in reports["a"].report.workers)
+    reports["a"] = replace(reports["a"], report=replace(reports["a"].report, workers=workers))
+    await follow(tab, api.base, job_id)
+    await expect(tab.rows("Workers", "uncompressed").first).to_contain_text("512 B")
 
 
 async def test_each_of_many_metrics_has_its_curve(api: Api, tab: Tab) -> None:

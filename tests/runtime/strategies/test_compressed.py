@@ -8,6 +8,7 @@ import pytest
 
 from distroml.spec import JobSpec
 from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undisturbed
+from tests.runtime.worker import trained_kinds
 from tests.runtime.worker.agent_stub import AgentStub
 
 MODEL = {"hidden": 64, "layers": 3}
@@ -58,3 +59,17 @@ def test_bytes_are_reported_with_the_copies_and_stay_out_of_the_result(agent: Ag
     assert sent[3] < uncompressed[3] == uncompressed[4]
     assert sent[4] > sent[3] + 4 * MODEL["hidden"] ** 2
     assert "bytes_sent" not in played.outcome.metrics
+
+
+@pytest.mark.parametrize(("kind", "every"), [("Rivals", 1), ("Scaled", 50), ("Averaged", 50)])
+def test_steps_of_the_users_own(agent: AgentStub, kind: str, every: int) -> None:
+    def spec(every: int) -> JobSpec:
+        return job(
+            workers=2,
+            entrypoint=f"tests.runtime.strategies.compressed_kinds:{kind}",
+            compression={"method": "onebit", "copy_every_n_steps": every},
+            **getattr(trained_kinds, kind).asks,
+        )
+
+    played = play(agent, spec(every), Kill(0, step=4), Kill(1, step=8, exchange=5))
+    assert played.digest == undisturbed(agent, spec(50)).digest
