@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from distroml.runtime.data.order import rank_slice
@@ -77,18 +77,29 @@ def _add_buddies(holders: list[list[int]], nodes: tuple[str, ...], copies: int) 
     sizes = Counter(nodes)
     ring = sorted(range(len(nodes)), key=lambda rank: nodes.index(nodes[rank]))
     distance = max(sizes.values())
-    load = Counter(rank for ranks in holders for rank in ranks)
+    load = Counter(dict.fromkeys(ring, 0))
+    load.update(rank for ranks in holders for rank in ranks)
     for wanted in range(2, min(copies, len(nodes)) + 1):
         for ranks in holders:
             used = {nodes[rank] for rank in ranks}
             start = (ring.index(ranks[-1]) + distance) % len(ring)
             onwards = ring[start:] + ring[:start]
             if len(used) < min(wanted, len(sizes)):
-                candidates = [rank for rank in onwards if nodes[rank] not in used]
+                candidates = (rank for rank in onwards if nodes[rank] not in used)
             elif len(ranks) < wanted:
-                candidates = [rank for rank in onwards if rank not in ranks]
+                candidates = (rank for rank in onwards if rank not in ranks)
             else:
                 continue
-            buddy = min(candidates, key=load.__getitem__)
+            buddy = _least_loaded(candidates, load)
             ranks.append(buddy)
             load[buddy] += 1
+
+
+def _least_loaded(candidates: Iterable[int], load: Counter[int]) -> int:
+    """The first such one. That is usually the very first, and with a thousand ranks it pays to look no further."""
+    least, seen = min(load.values()), []
+    for rank in candidates:
+        if load[rank] == least:
+            return rank
+        seen.append(rank)
+    return min(seen, key=load.__getitem__)
