@@ -7,7 +7,8 @@ on the ranks, so it lasts through all generations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -20,6 +21,8 @@ from torch.distributed.tensor import DTensor, Shard
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.torch_bridge import mesh_of
 
+ALIGNMENT_BYTES = 512
+"""As torch's allocators place tensors: kernels may add up in another order at other addresses."""
 MESH_SIZE = 64
 """Has nothing to do with the ranks. Each all-gather begins by copying one such share in vain, so it should be small."""
 
@@ -30,15 +33,19 @@ def unconnected_mesh(device: torch.device) -> DeviceMesh:
 
 
 class FlatMemory:
-    """At least ``size_bytes``, which ``fill`` has to write into the tensor that it is given."""
+    """Room for tensors like ``forms``. Whenever it is needed, ``fill`` is called to write their values into ``views``."""
 
     def __init__(
         self,
-        size_bytes: int,
-        fill: Callable[[Tensor], None],
+        forms: Mapping[str, Tensor],
+        fill: Callable[[], None],
         mesh: DeviceMesh,
         device: torch.device,
     ) -> None:
+        sizes_bytes = (
+            -(-one.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for one in forms.values()
+        )
+        *offsets_bytes, size_bytes = accumulate(sizes_bytes, initial=0)
         share_bytes = size_bytes // MESH_SIZE + 1
         self._holder = holder = _Holder(share_bytes * MESH_SIZE)
         self._sharded = fully_shard(holder, mesh=mesh, reshard_after_forward=True)
@@ -47,14 +54,19 @@ class FlatMemory:
         whole = DTensor.from_local(local, mesh, [Shard(0)], shape=holder.row.shape, stride=(1,))
         holder.row = nn.Parameter(whole, requires_grad=False)
         self._sharded._set_unshard_async_op(True)  # on the stream of all other exchanges
-        self._fill = _Filling(fill)
 
-    def lay_out(self, views_of: Callable[[Tensor], dict[str, Tensor]]) -> dict[str, Tensor]:
-        """Make views of it, once and first of all. They are valid whenever it is filled."""
-        self._sharded.set_custom_all_gather(_Filling(lambda row: None))
-        views: dict[str, Tensor] = self.call(lambda: views_of(self._holder.row.data))
-        self._sharded.set_custom_all_gather(self._fill)
-        return views
+        def lay_out() -> dict[str, Tensor]:
+            row = holder.row.data
+            self._sharded.set_custom_all_gather(_Filling(row, fill))
+            return {
+                name: row[at : at + one.nbytes].view(one.dtype).as_strided(one.shape, one.stride())
+                for at, (name, one) in zip(offsets_bytes, forms.items(), strict=True)
+            }
+
+        # The memory is made in the first call, which needs no values.
+        self._sharded.set_custom_all_gather(_Filling(local.new_empty(whole.shape), lambda: None))
+        self.views: dict[str, Tensor] = self.call(lay_out)
+        """Valid only while it is filled."""
 
     def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """It is filled while ``function`` runs, and again while its gradients are computed."""
@@ -76,14 +88,16 @@ class _Holder(nn.Module):
 
 
 class _Filling(AllGather):
-    def __init__(self, fill: Callable[[Tensor], None]) -> None:
-        self._fill = fill
+    """Gathers straight into ``row``, which spares ``fully_shard`` a second buffer and the copy out of it."""
+
+    def __init__(self, row: Tensor, fill: Callable[[], None]) -> None:
+        self._row, self._fill = row, fill
 
     def allocate(self, size: Sequence[Any], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        with torch.inference_mode(False):
-            return torch.empty(size, dtype=dtype, device=device)
+        self._row.untyped_storage().resize_(len(self._row))
+        return self._row
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False
     ) -> None:
-        self._fill(output_tensor)
+        self._fill()

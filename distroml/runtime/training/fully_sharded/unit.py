@@ -21,9 +21,6 @@ from distroml.runtime.training.sharded.guards import uses_values
 from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import hollow
 
-ALIGNMENT_BYTES = 512
-"""As torch's allocators place tensors: kernels may add up in another order at other addresses."""
-
 Fetch = Callable[[Mapping[str, Tensor]], None]
 """Writes a unit's whole parameters into tensors of their names."""
 
@@ -104,12 +101,9 @@ class ModuleUnit(Unit):
         self._own_forward: Any = None
         self._absent = type("Parameter", (_Absent,), {"unit": self})
         self._has_warned = False
-        self._offsets_bytes, size_bytes = {}, 0
-        for name in names:
-            self._offsets_bytes[name] = size_bytes
-            size_bytes += -(-pieces.forms[name].nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
-        self._memory = FlatMemory(size_bytes, self._fill, mesh, pieces.device)
-        self._views = self._memory.lay_out(self._views_of)
+        forms = {name: pieces.forms[name] for name in names}
+        self._memory = FlatMemory(forms, self._fill, mesh, pieces.device)
+        self._views = self._memory.views
 
     def __deepcopy__(self, memo: object) -> NoReturn:
         raise DistroMLError("Under fsdp the model cannot be copied. Use its state_dict().")
@@ -166,8 +160,8 @@ class ModuleUnit(Unit):
         storage = next(iter(self._views.values())).untyped_storage()
         return value.untyped_storage() is storage or (value.requires_grad and value._is_view())
 
-    def _fill(self, row: Tensor) -> None:
-        self._fetch(self._views_of(row))
+    def _fill(self) -> None:
+        self._fetch(self._views)
         if _in_backward() and not self._is_pinned:
             self._point_at(self._views)
             torch.autograd.Variable._execution_engine.queue_callback(self._release)
@@ -177,15 +171,6 @@ class ModuleUnit(Unit):
             self._point_at(self._hollow)
             for parameter in self.parameters.values():
                 parameter.__class__ = self._absent
-
-    def _views_of(self, row: Tensor) -> dict[str, Tensor]:
-        views = {}
-        with torch.inference_mode(False):
-            for name, begin in self._offsets_bytes.items():
-                form = self._pieces.forms[name]
-                flat = row[begin : begin + form.nbytes].view(form.dtype)
-                views[name] = flat.as_strided(form.shape, form.stride())
-        return views
 
 
 class _Absent(nn.Parameter):

@@ -20,6 +20,7 @@ from distroml.runtime.training.fully_sharded.choosing import default_units, para
 from distroml.runtime.training.fully_sharded.exchange import UnitExchange
 from distroml.runtime.training.fully_sharded.flat_memory import unconnected_mesh
 from distroml.runtime.training.fully_sharded.gathering import Gathering
+from distroml.runtime.training.fully_sharded.heap import keep_off_the_heap
 from distroml.runtime.training.fully_sharded.unit import ModuleUnit, Unit
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -51,9 +52,12 @@ class Fsdp(ShardedStrategy):
         state = super().new_state()
         chosen = self.adapter.fsdp_units(state.model)
         units = default_units(state.model) if chosen is None else chosen
+        by_unit = parameters_by_unit(state.model, units)
+        if self.adapter.device.type == "cpu":
+            keep_off_the_heap([sum(one.nbytes for one in some) for some in by_unit.values()])
         self._names = {
             unit: [self.pieces.names[one] for one in parameters]
-            for unit, parameters in parameters_by_unit(state.model, units).items()
+            for unit, parameters in by_unit.items()
         }
         return state
 
