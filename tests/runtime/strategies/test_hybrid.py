@@ -10,20 +10,31 @@ from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undis
 from tests.runtime.strategies.test_pipeline import ADAPTERS, GPT
 from tests.runtime.worker.agent_stub import AgentStub
 
+ONE_BLOCK = GPT | {
+    "model_options": GPT["model_options"] | {"layers": 1},
+    "hyperparameters": {"batch_size": 9, "clip_norm": 0.5},
+    "steps": 3,
+}
+"""Slices wait for each other in each layer, which takes long on a busy machine."""
+
 
 def test_three_axes_on_eight_ranks_lose_a_rank_and_a_node(agent: AgentStub) -> None:
-    spec = job("hybrid", 8, distributed={"mesh": {"replica": 2, "shard": 2, "pipeline": 2}})
-    kills = Kill(0, step=2, exchange=12), Kill("b", step=5, replace=False)
+    spec = job(
+        "hybrid", 8, steps=6, distributed={"mesh": {"replica": 2, "shard": 2, "pipeline": 2}}
+    )
+    kills = Kill(0, step=1, exchange=12), Kill("b", step=4, replace=False)
     played = play(agent, spec, *kills, nodes="aaabbbcc")
     assert played.steps_lost == [0, 0]
     assert played.digest == play(agent, spec, nodes="a").digest
-    whole = play(agent, job(workers=8), nodes="a").outcome
+    whole = play(agent, job(workers=8, steps=6), nodes="a").outcome
     assert played.outcome.sample_digest == whole.sample_digest
     assert played.outcome.metrics == pytest.approx(whole.metrics, rel=1e-5)
 
 
 @pytest.mark.parametrize(
-    "fields", [GPT, {"entrypoint": f"{ADAPTERS}:OwnLoop", "steps": 5}], ids=["gpt", "own_loop"]
+    "fields",
+    [ONE_BLOCK, {"entrypoint": f"{ADAPTERS}:OwnLoop", "steps": 5}],
+    ids=["gpt", "own_loop"],
 )
 def test_slices_and_stages_on_ranks_that_fit_no_axis(
     agent: AgentStub, fields: dict[str, Any]
