@@ -23,7 +23,7 @@ def played(agent: AgentStub, kind: str, nodes: str, *events: Kill | Resize, **kn
 
 
 @pytest.mark.parametrize(
-    "kind, knobs, exchanges",
+    ("kind", "knobs", "exchanges"),
     [
         ("Apart", {}, 7),
         ("Apart", {"zero_stage": 1}, 5),
@@ -35,6 +35,11 @@ def test_a_kill_in_any_exchange_of_a_step_costs_no_step(
 ) -> None:
     kills = [Kill(number % 3, 2 * number + 1, exchange=number) for number in range(exchanges + 1)]
     assert not any(played(agent, kind, "abc", *kills, **knobs).steps_lost)
+
+
+def test_a_rank_that_updated_in_doubt_goes_back_with_the_others(agent: AgentStub) -> None:
+    in_the_vote = Kill(2, step=1, exchange=6)
+    assert played(agent, "CutOffBeforeTheVote", "abc", in_the_vote).steps_lost == [0]
 
 
 def test_eight_ranks_lose_nodes_down_to_one_rank_and_grow_again(agent: AgentStub) -> None:
@@ -50,7 +55,7 @@ def test_eight_ranks_lose_nodes_down_to_one_rank_and_grow_again(agent: AgentStub
     assert run.steps_lost == [0, 0, 0, 0]
 
 
-@pytest.mark.parametrize("who, copies", [((0, 1), 2), (1, 1), (ALL, 2)])
+@pytest.mark.parametrize(("who", "copies"), [((0, 1), 2), (1, 1), (ALL, 2)])
 def test_a_piece_without_a_holder_comes_from_the_checkpoint(
     agent: AgentStub, who: Any, copies: int
 ) -> None:

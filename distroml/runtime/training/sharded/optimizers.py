@@ -20,8 +20,9 @@ ELEMENTWISE = (
     optim.RMSprop, optim.Rprop, optim.SGD,
 )  # fmt: skip
 """These need no trial, and keep nothing but tensors for a parameter."""
-TRIAL_SIDE = 128
-"""Rows and columns of the matrices of a trial; some optimizers treat smaller ones in a simpler way."""
+BY_PARAMETER = (optim.Adafactor, optim.Muon, optim.SparseAdam)
+TRIAL_SIDE = 32
+"""Rows and columns of the matrices of a trial."""
 TRIAL_STEPS = 8
 TRIAL_LR = 0.01
 
@@ -69,7 +70,7 @@ def _is_elementwise(optimizer: Optimizer) -> bool:
     """Optimizers do not say so. Copies of this one take a few steps on small matrices, whole and in parts."""
     if is_known(optimizer):
         return True
-    if type(optimizer) is optim.SparseAdam:
+    if type(optimizer) in BY_PARAMETER:
         return False
     wraps = any(isinstance(one, Optimizer) for one in vars(optimizer).values())
     if wraps or not hasattr(optimizer, "_optimizer_step_pre_hooks"):

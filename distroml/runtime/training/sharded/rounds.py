@@ -7,12 +7,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, zip_longest
-from types import EllipsisType
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
-BLOCK_BYTES = 512 * 1024
+BLOCK_BYTES = 1024 * 1024
 """Larger tensors travel in blocks of rows, which stay in the processor's cache while they are added up."""
 ALIGNMENT_BYTES = 16
 EVERYBODY = -1
@@ -34,9 +34,14 @@ class Block(NamedTuple):
     """Some rows of a delivery."""
 
     delivery: Delivery
-    rows: slice | EllipsisType
+    rows: slice | None
+    """None: all."""
     shape: tuple[int, ...]
     size_bytes: int
+
+    def of(self, whole: Tensor) -> Tensor:
+        """Its rows of a tensor that has the delivery's shape."""
+        return whole if self.rows is None else whole[self.rows]
 
 
 class Place(NamedTuple):
@@ -46,7 +51,7 @@ class Place(NamedTuple):
     offset_bytes: int
 
 
-@dataclass
+@dataclass(eq=False)
 class Round:
     """One rank's part in one exchange."""
 
@@ -134,7 +139,7 @@ def _in_turns(deliveries: Iterable[Delivery]) -> Iterator[Block]:
 def _blocks_of(delivery: Delivery) -> Iterator[Block]:
     size_bytes = math.prod(delivery.shape) * delivery.dtype.itemsize
     if size_bytes <= BLOCK_BYTES:
-        yield Block(delivery, ..., tuple(delivery.shape), size_bytes)
+        yield Block(delivery, None, tuple(delivery.shape), size_bytes)
         return
     length, *others = delivery.shape
     row_bytes = size_bytes // length

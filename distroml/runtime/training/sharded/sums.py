@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from contextlib import AbstractContextManager
-from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -13,7 +12,7 @@ from distroml.runtime.layout.pieces import Layout
 from distroml.runtime.training.compression.casting import wire_dtype
 from distroml.runtime.training.optimizer_watch import clip_factor, norm_of
 from distroml.runtime.training.sharded.pieces import Pieces
-from distroml.runtime.training.sharded.transport import MAX_PLANS, Delivery, Shipment, Transport
+from distroml.runtime.training.sharded.transport import Delivery, Shipment, Transport
 from distroml.spec import Compression
 
 Key = tuple[int, str]
@@ -32,8 +31,6 @@ class Sums:
         """The parameters that have a gradient in this step, equal on all ranks."""
         self._norms: dict[str, Tensor] = {}
         self._memory: dict[Key, Tensor] = {}
-        self._to_buddies = lru_cache(MAX_PLANS)(self._plan_copies)
-        self._to_measurers = lru_cache(MAX_PLANS)(self._plan_assembly)
         self._measurers = {
             name: layout.holders[list(regions)[number % len(regions)]][0]
             for number, (name, regions) in enumerate(pieces.cut.items())
@@ -79,7 +76,7 @@ class Sums:
     def send_to_buddies(self) -> None:
         """Give all holders of each piece the gradients that its owner has. They have been rounded to the type that travels."""
         with self.counted(self.used):
-            self._to_buddies(self.used).run(self._read, self.target)
+            self.transport.planned(self._plan_copies, self.used).run(self._read, self.target)
 
     def measure(self) -> None:
         """Find the norm of each gradient.
@@ -95,7 +92,7 @@ class Sums:
             for name in names
             if self._measurers[name] == rank
         }
-        self._to_measurers(self.used).run(
+        self.transport.planned(self._plan_assembly, self.used).run(
             self._read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
         )
         mine = [float(norm_of([whole[name]])) if name in whole else 0.0 for name in names]

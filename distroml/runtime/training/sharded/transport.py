@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -18,10 +19,10 @@ from distroml.runtime.training.gradients.host_sum import add_up
 from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.shared_memory import share
-from distroml.runtime.training.sharded.rounds import EVERYBODY, Block, Round, rounds_of
+from distroml.runtime.training.sharded.rounds import EVERYBODY, Block, Place, Round, rounds_of
 from distroml.runtime.training.sharded.rounds import Delivery as Delivery
 
-HOST_ROUND_BYTES = 2 * 1024 * 1024
+HOST_ROUND_BYTES = 4 * 1024 * 1024
 NETWORK_ROUND_BYTES = 8 * 1024 * 1024
 HEADER_BYTES = 64
 """Holds the number of the round that is in each of a rank's slots."""
@@ -49,6 +50,20 @@ class Shipment:
         self.transport.finish()
 
 
+class _Views:
+    """Where the terms of a round lie in the memory for each receiver and from each sender. Making a view costs as much as
+    copying a small block, so they are kept."""
+
+    def __init__(
+        self, this: Round, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor]
+    ) -> None:
+        self.outgoing = [_within(outgoing, place, block) for block, _, place in this.sends]
+        self.incoming = [
+            [_within(incoming, place, block) if place else None for place in places]
+            for block, places in this.receives
+        ]
+
+
 class Transport:
     """The way between the ranks for tensors on ``device``. All ranks make the same calls, one at a time."""
 
@@ -58,7 +73,10 @@ class Transport:
         self._slots: list[tuple[Tensor, ...]] = []
         self._headers: list[memoryview] = []
         self._rounds = 0
+        self._plans: dict[str, dict[frozenset[str], Sequence[Round]]] = {}
         self._scratch = torch.empty(0, dtype=torch.uint8, device=device)
+        self._views: WeakKeyDictionary[Round, dict[int, _Views]] = WeakKeyDictionary()
+        """For each slot; emptied when the memory is replaced."""
 
     def plan(self, deliveries: Iterable[Delivery]) -> Shipment:
         """Work out the rounds of ``deliveries``. May wait for other ranks."""
@@ -69,6 +87,19 @@ class Transport:
                 raise self.group.break_off("sharing memory", "a rank could not map more of it")
             return Shipment(self, rounds)
         return Shipment(self, rounds_of(deliveries, rank, NETWORK_ROUND_BYTES, shared=False))
+
+    def planned(
+        self, make: Callable[[frozenset[str]], Shipment], names: frozenset[str]
+    ) -> Shipment:
+        """What the method ``make`` plans for these parameters; the newest plans are kept.
+
+        Not by ``lru_cache``: its reference cycle would keep a generation's memory until the next garbage collection.
+        """
+        known = self._plans.setdefault(make.__qualname__, {})
+        known[names] = known.pop(names) if names in known else make(names).rounds
+        if len(known) > MAX_PLANS:
+            del known[next(iter(known))]
+        return Shipment(self, known[names])
 
     def all_gather(self, values: Tensor) -> Tensor:
         """As the group's, for a few ``values`` in host memory."""
@@ -82,16 +113,12 @@ class Transport:
 
     def carry_out(self, this: Round, read: Read, write: Write) -> None:
         """One round."""
-        arrived: Sequence[Tensor] = ()
-        if this.most_bytes:
-            arrived = (self._on_host if self._slots else self._over_network)(this, read)
-        for block, places in this.receives:
-            target = write(block.delivery.key)[block.rows]
+        views = (self._on_host if self._slots else self._over_network)(this, read)
+        for (block, _), arrived in zip(this.receives, views.incoming, strict=True):
+            target = block.of(write(block.delivery.key))
             terms = [
-                _own_term(block, term, read, self._device).to(block.delivery.dtype)
-                if place is None
-                else _within(arrived[place.rank], place.offset_bytes, block)
-                for term, place in enumerate(places)
+                self._own_term(block, term, read).to(block.delivery.dtype) if one is None else one
+                for term, one in enumerate(arrived)
             ]
             if len(terms) == 1 or target.dtype == block.delivery.dtype:
                 add_up(terms, target)
@@ -113,12 +140,17 @@ class Transport:
             self._headers = [memoryview(one[:HEADER_BYTES].numpy()).cast("q") for one in memory]
             self._slots = [one[HEADER_BYTES:].split(size_bytes) for one in memory]
             self._may_share = bool(memory)
+            self._views.clear()
         return self._may_share
 
-    def _on_host(self, this: Round, read: Read) -> Sequence[Tensor]:
+    def _on_host(self, this: Round, read: Read) -> _Views:
         self._rounds += 1
         group, turn = self.group, self._rounds % 2
-        self._pack(this, read, {EVERYBODY: self._slots[group.rank][turn]})
+        known = self._views.setdefault(this, {})
+        if turn not in known:
+            slots = {rank: both[turn] for rank, both in enumerate(self._slots)}
+            known[turn] = _Views(this, {EVERYBODY: slots[group.rank]}, slots)
+        self._pack(this, known[turn], read)
         self._headers[group.rank][turn] = self._rounds
         for rank, size_bytes in this.sent_bytes.items():
             group.count_sent(rank, size_bytes)
@@ -128,33 +160,39 @@ class Transport:
                 "The workers exchanged different things at the same time. train_step must call dist.backward and "
                 "optimizer.step on all of them in the same steps."
             )
-        return [slots[turn] for slots in self._slots]
+        return known[turn]
 
-    def _over_network(self, this: Round, read: Read) -> Sequence[Tensor]:
+    def _over_network(self, this: Round, read: Read) -> _Views:
         ranks = range(self.group.world_size)
         sent = [this.sent_bytes[rank] for rank in ranks]
         received = [this.received_bytes[rank] for rank in ranks]
         sizes = [sum(sent), sum(received)]
         if len(self._scratch) < sum(sizes):
+            self._views.clear()
             self._scratch = self._scratch.new_zeros(sum(sizes))
         outgoing, incoming = self._scratch[: sum(sizes)].split(sizes)
-        self._pack(this, read, dict(enumerate(outgoing.split(sent))))
-        self.group.on(self._device).all_to_all(incoming, outgoing, received, sent)
-        return list(incoming.split(received))
+        if this not in self._views:
+            to_each = dict(enumerate(outgoing.split(sent)))
+            self._views[this] = {
+                0: _Views(this, to_each, dict(enumerate(incoming.split(received))))
+            }
+        views = self._views[this][0]
+        if this.most_bytes:
+            self._pack(this, views, read)
+            self.group.on(self._device).all_to_all(incoming, outgoing, received, sent)
+        return views
 
-    def _pack(self, this: Round, read: Read, memory: Mapping[int, Tensor]) -> None:
-        for block, term, place in this.sends:
-            own = _own_term(block, term, read, self._device)
-            _within(memory[place.rank], place.offset_bytes, block).copy_(own)
+    def _pack(self, this: Round, views: _Views, read: Read) -> None:
+        for (block, term, _), view in zip(this.sends, views.outgoing, strict=True):
+            view.copy_(self._own_term(block, term, read))
+
+    def _own_term(self, block: Block, term: int, read: Read) -> Tensor:
+        values = read(block.delivery.key, term)
+        if values is None:
+            return torch.zeros(block.shape, dtype=block.delivery.dtype, device=self._device)
+        return block.of(values)
 
 
-def _own_term(block: Block, term: int, read: Read, device: torch.device) -> Tensor:
-    values = read(block.delivery.key, term)
-    if values is None:
-        return torch.zeros(block.shape, dtype=block.delivery.dtype, device=device)
-    return values[block.rows]
-
-
-def _within(memory: Tensor, offset_bytes: int, block: Block) -> Tensor:
-    flat = memory[offset_bytes : offset_bytes + block.size_bytes]
+def _within(memory: Mapping[int, Tensor], place: Place, block: Block) -> Tensor:
+    flat = memory[place.rank][place.offset_bytes : place.offset_bytes + block.size_bytes]
     return flat.view(block.delivery.dtype).view(block.shape)

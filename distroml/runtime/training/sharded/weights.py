@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from torch import Tensor
 
 from distroml.runtime.layout.pieces import Layout
 from distroml.runtime.training.sharded.pieces import Pieces
-from distroml.runtime.training.sharded.transport import MAX_PLANS, Delivery, Shipment, Transport
+from distroml.runtime.training.sharded.transport import Delivery, Shipment, Transport
 
 
 class Weights:
@@ -16,7 +14,6 @@ class Weights:
 
     def __init__(self, pieces: Pieces, transport: Transport, layout: Layout) -> None:
         self._pieces, self._transport, self._layout = pieces, transport, layout
-        self._shipment_of = lru_cache(MAX_PLANS)(self._plan)
 
     def gather(self) -> None:
         """Bring what has changed from its owners to the ranks that do not hold it. All ranks call it together.
@@ -25,7 +22,8 @@ class Weights:
             CollectiveBroken: a rank is gone; the pieces are unharmed.
         """
         if changed := self._pieces.changed:
-            self._shipment_of(frozenset(changed)).run(lambda key, _: self._part(key), self._part)
+            shipment = self._transport.planned(self._plan, frozenset(changed))
+            shipment.run(lambda key, _: self._part(key), self._part)
             changed.clear()
 
     def _plan(self, names: frozenset[str]) -> Shipment:

@@ -19,10 +19,9 @@ from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.pieces.vote import copy_of
 from distroml.runtime.training.sharded.cutting import Cut, balanced
-from distroml.runtime.training.sharded.optimizers import is_known
+from distroml.runtime.training.sharded.optimizers import better_whole
 from distroml.runtime.training.sharded.pieces import saved_names
 from distroml.runtime.training.sharded.reduce_scatter import ReduceScatter
 from distroml.runtime.training.state.module_names import parameters_by_name
@@ -32,6 +31,9 @@ from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import GradientExchange
 from distroml.runtime.training.strategies.compressed import Compressed
 from distroml.runtime.training.strategies.sharded import ShardedStrategy
+
+REUSED_BLOCK_BYTES = 30 * 1024 * 1024
+"""Just below the largest size from which glibc's allocator learns."""
 
 
 class Zero(ShardedStrategy):
@@ -64,6 +66,7 @@ class Zero(ShardedStrategy):
         if self.has_whole_gradients:
             whole = Compressed(self.adapter) if self.spec.compression.codec else super()
             return whole.exchange(trained, group, shards, line)
+        _reuse_freed_memory()
         summed = partial(self.gradients_summed, on_buddies=False)
         return ReduceScatter(trained, shards, self.sums, summed, self.for_whole_gradients)
 
@@ -108,20 +111,21 @@ class Zero(ShardedStrategy):
 def cut_of(state: TrainState, pieces: int, whole: Collection[str]) -> Cut:
     """Splits a parameter only where that is known not to change a bit of its updates."""
     named = parameters_by_name(state.model)
-    unsplit = _sparse(state.model)
-    for optimizer in optimizers_of(state).values():
-        if not is_known(optimizer):
-            unsplit.update(parameters_of(optimizer))
-        elif isinstance(optimizer, torch.optim.SGD):  # its fused kernel, in half precision
-            unsplit.update(one for one in parameters_of(optimizer) if one.element_size() == 2)
-    return balanced(
-        {name: named[name] for name in saved_names(state.model)},
-        pieces,
-        {*whole, *(name for name, one in named.items() if one in unsplit)},
-    )
+    sparse = _sparse(state.model)
+    unsplit = {name for name, one in named.items() if one in sparse}
+    unsplit |= {*whole, *better_whole(optimizers_of(state), named)}
+    return balanced({name: named[name] for name in saved_names(state.model)}, pieces, unsplit)
 
 
 def _sparse(model: nn.Module) -> set[nn.Parameter]:
     """The parameters whose gradients are sparse."""
     tables = (one for one in model.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag))
     return {parameter for one in tables if one.sparse for parameter in one.parameters()}
+
+
+def _reuse_freed_memory() -> None:
+    """Keep the allocator from returning each bucket of gradients to the system, only to fault it in again for the next.
+
+    glibc keeps twice the size of the largest block that was freed. This one is never touched, so it costs nothing.
+    """
+    torch.empty(REUSED_BLOCK_BYTES, dtype=torch.uint8, device="cpu")

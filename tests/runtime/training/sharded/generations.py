@@ -64,6 +64,7 @@ class Rank:
 
     def live(self, group: RankGroup, before: Trained | None, steps: int) -> list[StateBlob]:
         """Returns the common part and all pieces that it holds."""
+        torch.init_num_threads()  # else a new thread's first products ignore the setting
         strategy, run, spec = self.strategy, self.run, self.adapter.spec
         dist = Dist(group, spec.resources.workers)
         strategy.join(Seat(group, dist.shards, layout_of(spec, "abcdefgh"[: group.world_size])))

@@ -65,7 +65,7 @@ def test_each_kind_of_training_has_the_same_bits_or_is_told_what_to_do(name: str
 
 @pytest.mark.parametrize("stage", [1, 2])
 @pytest.mark.parametrize(
-    "kind, fields",
+    ("kind", "fields"),
     [
         (Wide, {"hyperparameters": {"optimizer": "sgd", "accumulate": 2}}),
         (Convolution, {"hyperparameters": {"clip_norm": 0.01}}),
@@ -130,7 +130,7 @@ def decays_by_hand(state: Any, dist: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "action, stage", [(clips_as_in_torch, None), (skips_and_clears, 2), (decays_by_hand, 2)]
+    ("action", "stage"), [(clips_as_in_torch, None), (skips_and_clears, 2), (decays_by_hand, 2)]
 )
 def test_what_a_step_may_do_after_backward(action: Any, stage: int | None) -> None:
     sharded = train(then(action), distributed=zero(zero_stage=stage))
@@ -138,7 +138,7 @@ def test_what_a_step_may_do_after_backward(action: Any, stage: int | None) -> No
 
 
 @pytest.mark.parametrize(
-    "use, told",
+    ("use", "told"),
     [
         (
             lambda state, view: state.model[0].weight.grad.norm(),

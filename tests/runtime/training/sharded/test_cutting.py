@@ -41,7 +41,9 @@ def test_a_transposed_parameter_stays_whole() -> None:
     assert len(balanced({"w": torch.empty(512, 512).T}, 4)["w"]) == 1
 
 
-@pytest.mark.parametrize("make, whole", [(Signs, False), (ByLayer, True), (optim.Adafactor, True)])
+@pytest.mark.parametrize(
+    ("make", "whole"), [(Signs, False), (ByLayer, True), (optim.Adafactor, True)]
+)
 def test_a_trial_shows_what_an_optimizer_needs_and_leaves_it_alone(make: Any, whole: bool) -> None:
     named = dict(nn.Linear(2, 2).named_parameters())
     optimizer = make(named.values())

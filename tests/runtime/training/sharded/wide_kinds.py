@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 import distroml
 from distroml.runtime.training.group import shared_memory
+from distroml.runtime.training.sharded.sums import Sums
 from tests.runtime.worker.trained_kinds import Averaged, points
 
 
@@ -31,6 +32,21 @@ class Apart(Wide):
 
     def init_distributed(self, plan: Any) -> None:
         shared_memory._make = lambda token, size_bytes: None
+
+
+class CutOffBeforeTheVote(Apart):
+    """In the second step rank 0 waits for the end of rank 2 instead of voting, so it rolls back while rank 1 updates."""
+
+    def set_up(self, dist: Any) -> None:
+        group, measure = dist.group, Sums.measure
+
+        def measure_and_wait(sums: Sums) -> None:
+            measure(sums)
+            if sums.transport.group is group and dist.step == 1:
+                group.recv(torch.zeros(1), 2)
+
+        if (group.generation, group.rank) == (1, 0):
+            Sums.measure = measure_and_wait  # type: ignore[assignment, method-assign]
 
 
 class AveragedApart(Averaged, Apart):
