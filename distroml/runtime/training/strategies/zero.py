@@ -63,9 +63,10 @@ class Zero(ShardedStrategy):
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange | None:
+        if self.has_whole_gradients and self.spec.compression.codec:
+            return Compressed(self.adapter).exchange(trained, group, shards, line)
         if self.has_whole_gradients:
-            whole = Compressed(self.adapter) if self.spec.compression.codec else super()
-            return whole.exchange(trained, group, shards, line)
+            return super().exchange(trained, group, shards, line)
         _reuse_freed_memory()
         summed = partial(self.gradients_summed, on_buddies=False)
         return ReduceScatter(trained, shards, self.sums, summed, self.for_whole_gradients)
