@@ -213,7 +213,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     waiting_s: float = 0.0
     """For how long it has been in its present collective, as it said last."""
     evaluating: bool = False
-    """It evaluates between two steps, which may take far longer than a step."""
+    """It evaluates or sends state between two steps, which may take far longer than a step."""
     silent_s: float = 0.0
     """How long its control thread has been silent."""
     stopped_s: float = 0.0

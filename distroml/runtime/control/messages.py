@@ -169,7 +169,7 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     waiting_s: float = 0.0
     """For how long it has been in its present collective; 0 outside of one."""
     evaluating: bool = False
-    """Between two steps, in the adapter's ``evaluate``."""
+    """Between two steps, in the adapter's ``evaluate`` or in a transfer of state."""
     program_pid: int | None = None
     """Process id of the script that it runs."""
     signs_of_life: int = 0

@@ -7,7 +7,8 @@ reports metrics: they are already means over the global batch.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -271,13 +272,23 @@ class Training:
         began_s = time.perf_counter()
         asked = save_request > self.answered
         ends = bool(flags) or self._is_over
-        self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
+        with (
+            self._taking_long() if self.strategy.kept else nullcontext()
+        ):  # it may renew its copies
+            self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
         if self._evaluation_is_due():
             self._evaluate()
         self.answered = max(self.answered, save_request)
         if not flags and not self._is_over:
             self._save_if_due(busy=busy, any_busy=any_busy, asked=asked)
         self.clock.saw_pause(time.perf_counter() - began_s)
+
+    @contextmanager
+    def _taking_long(self) -> Iterator[None]:
+        """Get an evaluation's time limit for a transfer that may take far longer than any step before it."""
+        self.link.progress(self.position(evaluating=True))
+        yield
+        self.link.progress(self.position())
 
     def _note_first_step(self) -> None:
         if not self._has_stepped:

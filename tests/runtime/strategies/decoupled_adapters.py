@@ -7,6 +7,7 @@ import os
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -72,6 +73,13 @@ class Leisurely(Linear):
     def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Any:
         time.sleep(10 * POLL_S)
         return super().train_step(state, batch, dist)
+
+
+class OnSlowLink(Linear):
+    """The transfer that ``SLOW_CALL`` names lasts as long as the test."""
+
+    def init_distributed(self, plan: Any) -> None:
+        mock.patch(os.environ["SLOW_CALL"], side_effect=lambda *_: time.sleep(WAIT_LIMIT_S)).start()
 
 
 class Stopping(Linear):

@@ -89,7 +89,7 @@ def test_kills_and_resizes_change_no_bit_and_cost_the_steps_since_the_last_copy(
 def test_a_rank_may_die_anywhere_in_a_meeting(agent: AgentStub) -> None:
     knobs = {"sync_every_n_steps": 2, "copy_every_n_syncs": 1}
     spec = local("Linear", workers=3, steps=40, distributed=knobs, checkpointing={"enabled": False})
-    kills = [Kill(n % 3, step=3 * n, exchange=n) for n in (2, 5, 6, 9, 10)]
+    kills = [Kill(n % 3, step=3 * n, exchange=n + 1) for n in (2, 5, 6, 9, 10)]
     played = play(agent, spec, *kills)
     assert played.digest == undisturbed(agent, spec).digest
     assert max(played.steps_lost) <= 2

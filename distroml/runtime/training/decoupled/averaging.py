@@ -7,6 +7,7 @@ worker 0's.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -24,6 +25,11 @@ from distroml.runtime.training.pieces.transfer import gather_values
 from distroml.runtime.training.state.at_rest import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.spec import Compression
+
+FP16_EXPONENT = 15
+"""Magnitudes below two to this power fit into fp16."""
+MIN_CHANGE = 1e-30
+"""The factor for a smaller one would overflow."""
 
 
 class Outline(Struct, frozen=True, array_like=True):
@@ -76,12 +82,12 @@ class Averaging:
         bases = {name: _base(start.tensors.get(name), like[name]) for name in names}
         self._lay_out(bases, trained)
         unit = 2 ** sum(samples).bit_length()  # dividing by a power of two rounds nothing
-        changes = {}
+        scales, changes = self._scales(bases, ends), {}
         for bucket, inside in self._buckets:
             for row, shard in enumerate(self._shards.mine):
                 for place, name in enumerate(inside):
-                    base = bases[name]
-                    weight = samples[shard] / unit if _has_mean(base) else int(shard == 0)
+                    base, share = bases[name], samples[shard] / unit
+                    weight = share * scales[name] if _has_mean(base) else int(shard == 0)
                     delta = ends[shard].tensors[name].to(base) - base
                     bucket.target(row, place).copy_(delta.mul_(weight) if weight else delta.zero_())
             assert self._sum is not None
@@ -90,7 +96,7 @@ class Averaging:
                 self._sum.reduce(bucket)
             for place, name in enumerate(inside):
                 delta = bucket.gradient(place).to(bases[name].dtype)
-                mean = delta.div_(sum(samples) / unit) if _has_mean(delta) else delta
+                mean = delta.div_(sum(samples) / unit * scales[name]) if _has_mean(delta) else delta
                 changes[name] = Change(bases[name], mean)
         return changes, values
 
@@ -117,6 +123,21 @@ class Averaging:
         anywhere = sorted({place for one in outlines for place in one.changed})
         first = outlines[self._shards.owner_of(0)].values or {}
         return [names[place] for place in anywhere], from_store(first)
+
+    def _scales(
+        self, bases: Mapping[str, Tensor], ends: Mapping[int, StateBlob]
+    ) -> dict[str, float]:
+        """A power of two for each tensor, by which its changes travel multiplied: fp16 would round small ones to zero."""
+        scales = dict.fromkeys(bases, 1.0)
+        if names := [name for name, (_, dtype) in self._forms.items() if dtype == torch.float16]:
+            own = [
+                max(_largest_change(bases[name], one.tensors[name]) for one in ends.values())
+                for name in names
+            ]
+            of_all = self._group.all_gather(torch.tensor(own)).amax(dim=0).clamp(min=MIN_CHANGE)
+            for name, largest in zip(names, of_all.tolist(), strict=True):
+                scales[name] = 2.0 ** (FP16_EXPONENT - math.frexp(largest)[1])
+        return scales
 
     def _lay_out(self, bases: Mapping[str, Tensor], trained: Collection[str]) -> None:
         """Have buckets for these tensors; mostly they are those of the round before."""
@@ -149,6 +170,10 @@ def _base(start: Tensor | None, end: Tensor) -> Tensor:
     if start is None or start.shape != end.shape:
         return torch.zeros(end.shape, dtype=dtype)
     return start.to(dtype).nan_to_num(0.0, 0.0, 0.0).contiguous()
+
+
+def _largest_change(base: Tensor, end: Tensor) -> float:
+    return float((end.to(base) - base).nan_to_num_(0.0, 0.0, 0.0).abs_().max())
 
 
 def _same(start: Tensor | None, end: Tensor | None) -> bool:

@@ -50,7 +50,9 @@ class LocalTraining(DecoupledTraining):
         self.strategy.begin_round(self.state)
         try:
             steps = self._train_alone()
-            came_s, own = time.perf_counter(), self._requests()
+            came_s = time.perf_counter()
+            self.dist.group.wait_for_slowest()
+            own = self._requests()
             mine = RoundReport([one.shards for one in steps], own)
             reports = gather_values(self.dist.group, mine, RoundReport)
             of_all = combined([one.requests for one in reports])
@@ -59,16 +61,14 @@ class LocalTraining(DecoupledTraining):
                 self._give_up(first)
                 return own, of_all
             samples = [sum(one.samples for one in shard) for shard in zip(*by_step, strict=True)]
-            self.strategy.end_round(self.state, samples)
+            with self._taking_long():
+                self.strategy.end_round(self.state, samples)
         except CollectiveBroken:
             self._give_up(first)
             raise
         meeting_s = time.perf_counter() - came_s
         for tentative, shards in zip(steps, by_step, strict=True):
             self._accept(tentative, shards, meeting_s / len(steps), of_all)
-        # On a slow link neither the copies that may follow nor the next meeting must be taken for a hang.
-        self.clock.saw_pause(meeting_s)
-        self.link.progress(self.position())
         return own, of_all
 
     def _train_alone(self) -> list[Tentative]:

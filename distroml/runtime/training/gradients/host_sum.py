@@ -12,6 +12,7 @@ from torch import Tensor
 
 from distroml.runtime.data.order import rank_slice
 from distroml.runtime.training.gradients.buckets import Bucket, even
+from distroml.runtime.training.group.collectives import summing_dtype
 from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
@@ -87,7 +88,7 @@ def add_up(rows: list[Tensor], total: Tensor) -> None:
     if len(rows) == 1:
         total.copy_(rows[0])
         return
-    wide = total.dtype in (torch.float16, torch.bfloat16)
+    wide = summing_dtype(total.dtype) != total.dtype
     result = rows[0].float().add_(rows[1]) if wide else torch.add(rows[0], rows[1], out=total)
     for row in rows[2:]:
         result.add_(row)

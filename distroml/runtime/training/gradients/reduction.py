@@ -18,7 +18,7 @@ from torch import Tensor
 from distroml.runtime.training.gradients.buckets import BUCKET_BYTES, Bucket
 from distroml.runtime.training.gradients.host_sum import HostSum
 from distroml.runtime.training.gradients.sum_choice import SumChoice
-from distroml.runtime.training.group.collectives import Group
+from distroml.runtime.training.group.collectives import Group, summing_dtype
 from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
@@ -26,8 +26,6 @@ from distroml.runtime.training.group.process_group import RankGroup
 SMALL_BYTES = 256 * 1024
 """For buckets up to this size latency matters, not bandwidth."""
 ALIGNMENT = 8
-HALF = (torch.float16, torch.bfloat16)
-"""Types that are added up in single precision and rounded once, as one process would do it."""
 
 
 Line = Group
@@ -161,7 +159,7 @@ def _first_for_all(rows: Tensor) -> Tensor:
 def _add_in_order(rows: Tensor) -> Tensor:
     """The sum of the rows, from the first to the last, in place of the first."""
     total = rows[0]
-    if len(rows) > 1 and rows.dtype in HALF:
+    if len(rows) > 1 and summing_dtype(rows.dtype) != rows.dtype:
         exact = total.float()
         for row in rows[1:]:
             exact.add_(row)

@@ -31,6 +31,8 @@ from distroml.runtime.training.group.traffic import Traffic
 
 COLLECTIVE_TIMEOUT_S = 600.0
 """A backstop only: agents end a generation much earlier when a rank is gone or makes no progress."""
+SLOWEST_TIMEOUT_S = 7 * 24 * 3600.0
+"""The same for ranks that take many steps between two meetings."""
 GLOO_THREADS = 2
 GROUP_NAME = "distroml"
 
@@ -299,6 +301,16 @@ class RankGroup(Group):
         if self.world_size > 1:
             self.count_ring(values)
             self._start("all_reduce", values, lambda: self._group.allreduce([values])).wait()
+
+    def wait_for_slowest(self) -> None:
+        """A barrier for ranks that may come hours apart."""
+        if self.world_size > 1:
+            options = c10d.AllToAllOptions()
+            options.timeout = timedelta(seconds=SLOWEST_TIMEOUT_S)
+            came, sent = torch.zeros(2, self.world_size, device="cpu")
+            self._start(
+                "barrier", came, lambda: self._group.all_to_all_single(came, sent, [], [], options)
+            ).wait()
 
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
