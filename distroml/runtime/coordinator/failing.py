@@ -94,7 +94,7 @@ def fail_generation(
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
-    highest_step = max(run.highest_step, at_work(job, turn.facts).highest_step)
+    highest_step = _steps_at_stake(turn, run)
     progressed = job.made_progress(highest_step, verdict.observed_at)
     strikes = 0 if progressed else job.strikes
     hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
@@ -116,6 +116,22 @@ def fail_generation(
         backoff_s=0.0 if at_once or progressed else _backoff_s(turn, job),
     )
     return [*marks, Decision(action=command, reason=reason)]
+
+
+def _steps_at_stake(turn: Turn, run: Running) -> int:
+    """The completed steps from which this failure's loss is counted.
+
+    A recovery that fails before it trains stands where the incident before left off, whatever its ranks tell: newcomers know
+    only their checkpoint, and survivors may have steps that are counted as lost already.
+    """
+    told = max(run.highest_step, at_work(run.job, turn.facts).highest_step)
+    before = run.job.incidents[-1] if run.job.incidents else None
+    if before is None or before.next_generation != run.generation.number:
+        return told
+    has_stepped = any(fact.marks.stepped_at is not None for fact in run.ranks.values())
+    if before.resume_step is None or before.recovered_at is not None or has_stepped:
+        return told
+    return max(told, before.resume_step) if told > before.highest_step else before.resume_step
 
 
 def _give_up(run: Running, strikes: int, reason: str, verdict: Blame) -> Decision:

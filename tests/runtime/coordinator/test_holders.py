@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from distroml import commands as c
 from distroml.model import Generation
-from distroml.reports import WorkerPhase
+from distroml.reports import Marks, WorkerPhase
 from distroml.runtime.coordinator.decisions import WriteManifest
 from distroml.runtime.coordinator.holders import Affinity, grouped
 from distroml.spec import Distributed, MeshShape, Resources
@@ -139,3 +139,29 @@ def test_a_rank_that_was_to_leave_stays_if_another_holder_dies_meanwhile() -> No
     lose(scene, 0)
     generation = formed(scene)
     assert (where(generation), generation.joining) == ("acd", (0,))
+
+
+@pytest.mark.parametrize(
+    ("lost", "told_step", "steps_lost"),
+    [((0,), 0, [0, 10]), ((0, 2), 10, [10, 0])],
+    ids=["the survivors were gone too", "survivors had yet to go back"],
+)
+def test_steps_are_lost_once_if_a_recovery_fails_too(
+    lost: tuple[int, ...], told_step: int, steps_lost: list[int]
+) -> None:
+    scene = Scene(*"abc").running(*"aabb", distributed=ZERO)
+    lose(scene, *lost)
+    formed(scene)
+    scene.train(told_step, phase=WorkerPhase.PARKED, bereft=True, parked_at=scene.wall_s)
+    only(scene.step(), c.FailGeneration)
+    formed(scene)
+    assert [one.steps_lost for one in scene.job().incidents] == steps_lost
+
+
+def test_steps_that_the_ranks_replay_count_as_lost() -> None:
+    scene = Scene(*"abc").running(*"aabb", distributed=Distributed(strategy="local_sgd"))
+    lose(scene, 0)
+    assert formed(scene).resume_step == 10
+    scene.train(4, marks=Marks(resume_step=4))
+    only(scene.step(), c.MarkRunning)
+    assert scene.job().incidents[0].steps_lost == 6
