@@ -91,8 +91,9 @@ class Schemas:
             if name in fields:
                 yield from self.written(field, fields[name], here)
                 was, now = field.get("default"), fields[name].get("default")
-                if was and isinstance(was, dict) and isinstance(now, dict):
-                    now = {key: now[key] for key in was if key in now}  # a section may gain fields
+                if isinstance(now, dict):  # a section may gain fields
+                    gained = _names(fields[name], self._new) - _names(field, self._old)
+                    now = {key: value for key, value in now.items() if key not in gained}
                 if was != now and name not in {*old.get("required", ()), *new.get("required", ())}:
                     yield f"{here}: the default was {was!r} and is {now!r}"
             elif not others:
@@ -161,6 +162,10 @@ def _is_tagged(kind: str) -> bool:
 
 def _resolved(schema: Schema, schemas: Mapping[str, Schema]) -> Schema:
     return schemas.get(schema["$ref"], {}) if "$ref" in schema else schema
+
+
+def _names(schema: Schema, schemas: Mapping[str, Schema]) -> set[str]:
+    return set(_resolved(schema, schemas).get("properties", ()))
 
 
 def _open(schema: Any) -> Schema:

@@ -154,8 +154,11 @@ def test_a_schema_that_many_name_is_compared_once_whatever_it_is_called_now() ->
 
 def test_the_default_of_a_section_may_gain_fields_but_not_change_or_lose_any() -> None:
     def section(**default: int) -> Any:
-        return {"type": "object", "properties": {"part": {"type": "object", "default": default}}}
+        fields = {name: {"type": "integer"} for name in default if name != "free_key"}
+        part = {"type": "object", "properties": fields, "default": default}
+        return {"type": "object", "properties": {"part": part}}
 
     assert not written(section(a=1), section(a=1, b=2))
     assert written(section(a=1), section(a=2, b=2))
     assert written(section(a=1), section(b=2))
+    assert written(section(a=1), section(a=1, free_key=2))
