@@ -13,18 +13,16 @@ one goes on with the gradients of all.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from distroml.errors import DistroMLError
-from distroml.runtime.control.console import say
-from distroml.runtime.training import step_notes
+from distroml.runtime.training import step_checks
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn
-from distroml.runtime.training.gradients.reduction import ALIGNMENT, Line
+from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.device import CPU
 from distroml.runtime.training.group.exchanges import Exchanges
@@ -32,13 +30,14 @@ from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.kept_gradients import KeptGradients
 from distroml.runtime.training.metrics import as_metrics
+from distroml.runtime.training.open_step import CALLED, SKIPPED, NoteRows, OpenStep
 from distroml.runtime.training.optimizer_watch import OptimizerWatch
 from distroml.runtime.training.scaled_loss import remember_scaling, unscaled
-from distroml.runtime.training.state.as_built import added
 from distroml.runtime.training.state.precision import LossScale, at_full_precision
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.statistics import RunningStatistics
+from distroml.runtime.training.step_checks import check_loss as check_loss
 from distroml.runtime.training.step_notes import BUSY as BUSY
 from distroml.runtime.training.step_notes import ShardNote, StepTotals
 from distroml.runtime.training.step_rules import GradientExchange, StepRules
@@ -52,43 +51,10 @@ if TYPE_CHECKING:
 STOP, MOVE, VACATE = 1, 2, 4
 """Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
 checkpoint in any case, since the run goes on elsewhere."""
-CALLED, SKIPPED = 32, 64
-"""Per-step flags: ``train_step`` called ``backward`` for a part of the batch; it returned without
-doing so."""
-ANY_REQUEST = 2**53
-"""Placeholder save request of all but a rank's last shard, which carries the real one."""
 
 
 class ShardDone(BaseException):
     """Raised to leave ``train_step`` once a part that is not the rank's last one has its gradient."""
-
-
-@dataclass
-class _Step:
-    """The step that is under way."""
-
-    state: TrainState
-    shards: Sequence[LocalBatch]
-    """This rank's shards."""
-    flags: int
-    ready: Callable[[], int | None]
-    start: StepStart
-    notes: list[ShardNote]
-    place: int = 0
-    """Index of the current shard on this rank."""
-    adding: bool = False
-    """Whether an earlier part of the present shard has been computed."""
-    last: bool = True
-    """Whether the present part is this rank's last one."""
-    is_one: bool = True
-    """Whether it is the only one."""
-    calls: int = 0
-    """Calls of ``backward`` in the current part."""
-    kept: dict[nn.Parameter, Tensor] = field(default_factory=dict)
-    """Gradients of earlier backward passes, which this one adds to."""
-    has_mixed: bool = False
-    """Whether it has exchanged gradients after parameters had changed."""
-    totals: StepTotals | None = None
 
 
 class Dist(Exchanges):
@@ -104,11 +70,14 @@ class Dist(Exchanges):
 
     _trained: TrainedParameters
     _statistics: RunningStatistics
+    _notes: NoteRows
     _watch: OptimizerWatch
     _gradients: KeptGradients
     _rules: StepRules
     _is_attached = False
     """Whether there is a model to train, to which the fields above belong."""
+    _may_repeat = True
+    """Whether the next step is the generation's first, which the one before may have cut short."""
 
     def __init__(
         self,
@@ -143,8 +112,7 @@ class Dist(Exchanges):
         self._scale: LossScale | None = None
         self._versions: list[int] = []
         """How often each trained parameter had been changed in place when its gradient was there."""
-        self._packed = torch.empty((0, 0), dtype=torch.uint8)
-        self._current: _Step | None = None
+        self._current: OpenStep | None = None
         self._waited_before_s = 0.0
 
     def attach(
@@ -170,13 +138,14 @@ class Dist(Exchanges):
         knobs = spec.hyperparameters
         remember_scaling()
         if self.shards.count > 1:
-            _refuse_sync_batch_norm(state.model)
+            step_checks.refuse_sync_batch_norm(state.model)
         self.least_samples = least_samples
         self._update_seed = spec.seed if spec.entrypoint else None
         self._may_shrink = spec.resources.fewest < spec.resources.workers
         self._trained = TrainedParameters({"": state.model, **(also or {})})
         self._known = self._trained.modules
         self._statistics = RunningStatistics(self._trained.modules)
+        self._notes = NoteRows(self.shards, self._statistics)
         self._rules = strategy or StepRules(spec)
         self._watch = OptimizerWatch(knobs.clip_norm, self.device.type, self._rules.clip)
         self._gradients = KeptGradients(
@@ -219,14 +188,14 @@ class Dist(Exchanges):
         step.calls += 1
         step.flags |= CALLED
         if step.calls > 1 and not self._has_one_part:
-            raise _needs_one_part("calls dist.backward several times")
+            raise step_checks.needs_one_part("calls dist.backward several times")
         if step.calls > 1:
             step.notes[step.place] = ShardNote(step.shards[step.place].ids_digest)
         parameters = self._trained.all
         self._follow_the_model()
         if self.has_moved or parameters is not self._trained.all:
             if not self._has_one_part:
-                raise _needs_one_part("changes parameters before dist.backward")
+                raise step_checks.needs_one_part("changes parameters before dist.backward")
             step.has_mixed = True
             if not self._watch.used:  # a forward pass may have done it, by the samples of this rank
                 step.notes[step.place].parameters = self._trained.fingerprint()
@@ -263,8 +232,8 @@ class Dist(Exchanges):
         shards: Sequence[LocalBatch],
         flags: int,
         ready: Callable[[], int | None] = lambda: 0,
-    ) -> None:
-        """A step with these logical shards for this rank.
+    ) -> StepStart:
+        """Begin a step with these logical shards for this rank, and return what it starts from.
 
         Args:
             flags: this rank's requests; one rank's request is enough.
@@ -276,10 +245,11 @@ class Dist(Exchanges):
         self._follow_the_model()
         if self._trained.modules is not self._known:
             self._known = self._trained.modules
-            _warn_of_additions(state)
-        start = StepStart(state, self._trained.modules.values())
+            step_checks.warn_of_additions(state)
+        start = StepStart(state, self._trained.modules.values(), may_repeat=self._may_repeat)
+        self._may_repeat = False
         notes = [ShardNote(one.ids_digest) for one in shards]
-        self._current = _Step(state, shards, flags, ready, start, notes)
+        self._current = OpenStep(state, self.step, shards, flags, ready, start, notes)
         self._gradients.put_back(state)
         self._versions = self._trained.versions()
         self._statistics.remember()
@@ -287,6 +257,7 @@ class Dist(Exchanges):
         self._rules.begin_step()
         if self._sync is not None:
             self._sync.in_step = True
+        return start
 
     def begin_part(
         self, state: TrainState, place: int, samples: int, part: int = 0, parts: int = 1
@@ -384,27 +355,28 @@ class Dist(Exchanges):
 
     # --- gradients ---------------------------------------------------------------------------------------------
 
-    def _exchange(self, loss: Tensor | None, step: _Step) -> Tensor | None:
+    def _exchange(self, loss: Tensor | None, step: OpenStep) -> Tensor | None:
         """Run backward. After the rank's last part, also exchange, and return the notes of all
         shards."""
         if loss is not None and self._scale is not None:
             loss = loss.float() * self._scale.scale
+        packed = self._notes.packed
         if self._sync is None:
             if loss is not None:
                 loss.backward()
             alone = self.shards.count == 1
-            return self._packed if alone else self._by_shard(self._group.all_gather(self._packed))
+            return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
         riding = step.last and self._sync.carries_notes
-        pending = self._group.all_gather_async(self._packed) if step.last and not riding else None
+        pending = self._group.all_gather_async(packed) if step.last and not riding else None
         rows = self._sync.backward(
             None if loss is None else loss * (self.samples / self.batch_samples),
             step.place,
             silent=loss is None or self.samples == 0,
             adding=step.adding,
             last=step.last,
-            notes=self._packed if riding else None,
+            notes=packed if riding else None,
         )
-        return rows if pending is None else self._by_shard(pending.wait())
+        return rows if pending is None else self._notes.by_shard(pending.wait())
 
     def _follow_the_model(self) -> None:
         """Take note of changes that the user's code has made to the model."""
@@ -420,71 +392,24 @@ class Dist(Exchanges):
 
     # --- notes -------------------------------------------------------------------------------------------------
 
-    def _step(self) -> _Step:
+    def _step(self) -> OpenStep:
         if self._current is None:
             raise RuntimeError("no step is under way")
         return self._current
 
     def _take_note(self, loss: float, metrics: dict[str, float]) -> None:
-        """Count a part; with a shard's last one, pack what the other ranks should know of it."""
         step = self._step()
-        note = step.notes[step.place]
-        note.add(loss, metrics, self.samples)
-        if set(note.sums) != set(step.notes[0].sums):
-            raise DistroMLError(
-                "dist.backward was given different metrics for the shards of a batch: "
-                f"{sorted(note.sums)}, {sorted(step.notes[0].sums)}"
-            )
-        request: int | None = ANY_REQUEST
-        if step.last:
-            request = step.ready()
-            self.busy = request is None
-            step.flags = step.flags & ~BUSY | BUSY * self.busy
-        note_bytes = step_notes.size_of(note)
-        statistics_bytes = self._statistics.size_bytes
-        width = -(-(note_bytes + statistics_bytes) // ALIGNMENT) * ALIGNMENT
-        shape = (self.shards.most, width)
-        if self._packed.shape != shape:
-            self._packed = torch.zeros(shape, dtype=torch.uint8)
-        row = self._packed[step.place]
-        step_notes.write(
-            note,
-            row[:note_bytes],
-            step=self.step,
-            options=step.start.options_digest,
-            flags=step.flags,
-            waited_s=self.waited_s,
-            save_request=request or 0,
-        )
-        self._statistics.pack(row[note_bytes : note_bytes + statistics_bytes])
-
-    def _by_shard(self, gathered: Tensor) -> Tensor:
-        """Rows of all ranks, [world_size, most, width], as rows of all shards."""
-        rows = gathered.reshape(-1, gathered.shape[-1])
-        return rows if self.shards.most == 1 else rows[self.shards.rows()]
+        step.count_part(loss, metrics, self.samples)
+        self._notes.write(step, self.waited_s)
+        self.busy = bool(step.flags & BUSY)
 
     def _conclude(self, rows: Tensor | None) -> None:
         """Compute the step's totals and the model's running statistics from the notes of all shards."""
         step = self._step()
         assert rows is not None  # the rank's last part brings them
         self._group.check()
-        note = step.notes[0]
-        width = step_notes.size_of(note)
-        totals, samples = step_notes.read(rows[:, :width], sorted(note.sums), self.step)
-        if self.shards.count > 1:
-            end = width + self._statistics.size_bytes
-            self._statistics.combine(rows[:, width:end], samples)
-        if not totals.agree:
-            raise DistroMLError(
-                "train_step changed parameters before dist.backward, on each worker in another way. A forward pass may do that, such "
-                "as one of nn.Embedding(max_norm=...) or a layer that initializes itself by its first batch: change parameters after "
-                "dist.backward, or in build_model."
-            )
-        if totals.flags & CALLED and totals.flags & SKIPPED:
-            raise DistroMLError(
-                "train_step called dist.backward for some parts of the batch and not for others. Call it for each of them; where a "
-                "loss is not to count, give one that is zero, such as 0 * outputs.nan_to_num().sum()."
-            )
+        totals = self._notes.read(step, rows)
+        step_checks.check_ranks_agree(totals)
         step.totals = replace(totals.after(step.totals), flags=totals.flags & ~(CALLED | SKIPPED))
         self._versions = self._trained.versions()
         waited_s = self._sync.waited_s if self._sync else 0.0
@@ -492,37 +417,3 @@ class Dist(Exchanges):
         if totals.flags & ENOUGH and step.calls > 0:
             raise StepWithdrawn
         self._rules.commit(step.state)
-
-
-def check_loss(loss: Tensor) -> None:
-    """Refuse a loss of several elements."""
-    if loss.numel() != 1:
-        raise DistroMLError(
-            f"dist.backward needs one number, the mean loss over the samples, and was given a tensor of shape {list(loss.shape)}."
-        )
-
-
-def _warn_of_additions(state: TrainState) -> None:
-    names = added(state.model, state.built.model) if state.built is not None else []
-    if names:
-        say(
-            f"The model has tensors since step {state.step} that build_model did not make: {', '.join(names[:5])}. If a worker is "
-            "lost, the job will fail: another one could not have them. Make them in build_model, frozen until they are needed."
-        )
-
-
-def _refuse_sync_batch_norm(model: nn.Module) -> None:
-    """Reject SyncBatchNorm: without torch's default process group it silently acts as a plain
-    BatchNorm."""
-    if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
-        raise DistroMLError(
-            "The model has a SyncBatchNorm, which normalises over all workers' samples; here each worker normalises its own. Use "
-            "BatchNorm, or GroupNorm where the result must not depend on how batches are cut."
-        )
-
-
-def _needs_one_part(does: str) -> DistroMLError:
-    return DistroMLError(
-        f"train_step {does} in one step. That needs one part of the batch per worker, so leave out "
-        "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call."
-    )

@@ -45,7 +45,7 @@ def take_step(
     if undo is None and state.exchanges_after_moving:
         undo = _undo_by_copy(adapter, state)
     train_step = train_step or adapter.train_step
-    dist.begin_step(state, shards, flags, ready)
+    start = dist.begin_step(state, shards, flags, ready)
     further: dict[str, Any] = {}
     try:
         for place, shard in enumerate(shards):
@@ -55,7 +55,10 @@ def take_step(
                 dist.begin_part(state, place, samples, number, len(parts))
                 seed_part(adapter.spec.seed, dist.step, dist.shard, number)
                 try:
-                    with computing_in(adapter.spec.precision, dist.device.type):
+                    with (
+                        computing_in(adapter.spec.precision, dist.device.type),
+                        start.adding_groups_once(state),
+                    ):
                         given = train_step(state, moved(part, dist.device), dist)
                 except ShardDone:
                     continue

@@ -4,23 +4,41 @@ from __future__ import annotations
 
 import copy
 import zlib
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import islice
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from distroml.runtime.training.state.train_state import TrainState, param_groups_of
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+
+_ADD = "add_param_group"
 
 
 class StepStart:
-    """The user's values, the options of the optimizers, the loss scale, and which modules were in training mode."""
+    """The user's values, the options of the optimizers, the loss scale, and which modules were in training mode.
 
-    def __init__(self, state: TrainState, modules: Iterable[nn.Module]) -> None:
+    Args:
+        may_repeat: an earlier attempt at this step may have been cut short, on some ranks or all.
+    """
+
+    def __init__(
+        self, state: TrainState, modules: Iterable[nn.Module], *, may_repeat: bool = False
+    ) -> None:
         self._values = copy.deepcopy(state.values)
         self._scale = copy.copy(state.loss_scale)
-        self._options = [_options_of(group) for group in param_groups_of(state)]
-        self.options_digest = zlib.crc32(repr(list(map(numbers_of, self._options))).encode())
+        self._options = {
+            name: [_options_of(group) for group in optimizer.param_groups]
+            for name, optimizer in optimizers_of(state).items()
+        }
+        built = state.built.groups if may_repeat and state.built else {}
+        self._settled = {name: len(built.get(name, one)) for name, one in self._options.items()}
+        """How many groups of each optimizer are certain to be older than this step."""
+        settled = [one for name, n in self._settled.items() for one in self._options[name][:n]]
+        self.options_digest = zlib.crc32(repr(list(map(numbers_of, settled))).encode())
         """Equal on ranks with the same learning rates and other options."""
         self._modes = [(module, module.training) for module in modules]
 
@@ -28,10 +46,44 @@ class StepStart:
         """Restore them. Called for each part of a batch, so that all parts begin alike."""
         state.values = copy.deepcopy(self._values)
         state.loss_scale = copy.copy(self._scale)
-        for group, options in zip(param_groups_of(state), self._options, strict=False):
-            group.update(_options_of(options))
+        for name, optimizer in optimizers_of(state).items():
+            kept = self._options.get(name, [])
+            for group, options in zip(optimizer.param_groups, kept, strict=False):
+                group.update(_options_of(options))
         for module, training in self._modes:
             module.training = training
+
+    @contextmanager
+    def adding_groups_once(self, state: TrainState) -> Iterator[None]:
+        """Meanwhile ``add_param_group`` accepts a group again that this step has added before.
+
+        Taking the group away in ``put_back`` would lose it where the user's code remembers having added it.
+        """
+        with ExitStack() as stack:
+            for name, optimizer in optimizers_of(state).items():
+                is_usual = isinstance(optimizer, Optimizer) and _ADD not in vars(optimizer)
+                if is_usual and name in self._options:
+                    vars(optimizer)[_ADD] = partial(self._add_once, name, optimizer)
+                    stack.callback(vars(optimizer).pop, _ADD, None)
+            yield
+
+    def _add_once(self, name: str, optimizer: Optimizer, param_group: dict[str, Any]) -> None:
+        if isinstance(param_group["params"], Iterator):
+            param_group["params"] = list(param_group["params"])
+        kept = self._options[name]
+        pairs = zip(optimizer.param_groups, kept, strict=False)
+        for group, options in islice(pairs, self._settled[name], None):
+            if _parameter_ids(group) == _parameter_ids(param_group):
+                group.update(_options_of(options))
+                return
+        type(optimizer).add_param_group(optimizer, param_group)
+        kept += map(_options_of, optimizer.param_groups[len(kept) :])
+
+
+def _parameter_ids(group: dict[str, Any]) -> list[int]:
+    """Torch takes one parameter, several, or pairs of a name and a parameter."""
+    given = [group["params"]] if isinstance(group["params"], Tensor) else group["params"]
+    return [id(one[1] if isinstance(one, tuple) else one) for one in given]
 
 
 def _options_of(group: dict[str, Any]) -> dict[str, Any]:

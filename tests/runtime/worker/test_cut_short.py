@@ -301,3 +301,53 @@ def test_what_a_later_worker_could_not_have_is_told(capfd: pytest.CaptureFixture
     Ranks(1, adapter=Grows).train(until=3)
     told = capfd.readouterr().out
     assert "since step 2 that build_model did not make: 3.bias, 3.weight" in told
+
+
+class AddsGroup(ZeroesLast):
+    """Gives its optimizer the first layer in step 1, and halves all learning rates in each step."""
+
+    def build_optimizer(self, spec: Any, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model[2].parameters(), lr=0.1)
+
+    def train_step(
+        self, state: TrainState, batch: Any, dist: Dist
+    ) -> tuple[TrainState, dict[str, Any]]:
+        if self.is_due(dist):
+            state.optimizer.add_param_group({"params": state.model[0].parameters(), "lr": 0.3})
+        for group in state.optimizer.param_groups:
+            group["lr"] /= 2
+        return super().train_step(state, batch, dist)
+
+    def is_due(self, dist: Dist) -> bool:
+        return dist.step == 1
+
+
+class RemembersAdding(AddsGroup):
+    has_added = False
+
+    def is_due(self, dist: Dist) -> bool:
+        due = dist.step == 1 and not self.has_added
+        self.has_added |= due
+        return due
+
+
+@pytest.mark.parametrize("adapter", [AddsGroup, RemembersAdding])
+def test_a_step_that_adds_a_parameter_group_can_be_repeated(adapter: type[AddsGroup]) -> None:
+    expected = Ranks(2, adapter=adapter).train(until=3)[0]
+    ranks, late = Ranks(2, adapter=adapter), Ranks(2, adapter=adapter)
+    ranks.train(until=1)
+    late.train(until=1)
+    ranks.adapters[0].before = end_generation
+    with pytest.raises(CollectiveBroken):
+        ranks.train(until=2)
+    ranks.adapters[0].before = undisturbed
+    ranks.adapters[1], ranks.states[1] = late.adapters[1], late.states[1]  # it never began the step
+    for weights in (*ranks.train(until=3), *Ranks(1, 2, adapter).train(until=3)):
+        torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+
+
+def test_a_group_of_an_earlier_step_cannot_be_added_again() -> None:
+    ranks = Ranks(1, adapter=AddsGroup)
+    ranks.adapters[0].is_due = lambda dist: True
+    with pytest.raises(ValueError, match="more than one parameter group"):
+        ranks.train(until=2)

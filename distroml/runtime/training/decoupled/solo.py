@@ -80,6 +80,8 @@ class SoloRules(StepRules):
 class SoloDist(Dist):
     """The ``dist`` of such a step: it tells the rank's real place, and exchanges nothing."""
 
+    _may_repeat = False  # all workers' options are compared, whichever of them a rank begins with
+
     def __init__(
         self, world: Dist, adapter: FrameworkAdapter, state: TrainState, rules: SoloRules
     ) -> None:
