@@ -114,8 +114,9 @@ class Worker:
     @property
     def step(self) -> int:
         """Steps completed, those of earlier generations included."""
-        if self.prepared is not None and self.prepared.run is not None:
-            return self.prepared.run.state.step
+        prepared = self.prepared  # the link's thread asks too, maybe during ``_prepare_again``
+        if prepared is not None and prepared.run is not None:
+            return prepared.run.state.step
         return self.join.steps_done if self.join else 0
 
     def tell(self, last: Finished | Failed) -> None:

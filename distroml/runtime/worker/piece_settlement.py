@@ -17,10 +17,11 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.user_code import check_unchanged
 from distroml.runtime.layout.pieces import COMMON, Layout
 from distroml.runtime.layout.versions import Holding, Version, moves_to, newest_whole
+from distroml.runtime.training.group.rendezvous import Bereft
 from distroml.runtime.training.pieces.state_transfer import Arrived, Transfer, pack
 from distroml.runtime.training.pieces.transfer import gather_values, send_pieces
 from distroml.runtime.training.run import Run
-from distroml.runtime.training.state.at_rest import with_model
+from distroml.runtime.training.state.at_rest import contents_of, with_model
 from distroml.runtime.training.state.snapshot import (
     check_same_model,
     model_of,
@@ -47,7 +48,9 @@ class PieceSettlement(Settlement):
         return built.model.sha256
 
     def _find_state(self, standings: list[Standing]) -> str:
-        join = self._join
+        join, prepared = self._join, self._prepared
+        if prepared.plan.spec.init_from and prepared.run is None:  # while the model is whole
+            prepared.outline = prepared.strategy.outline(prepared.fresh)
         holdings = gather_values(self._group, self._holding(), Holding)
         version = newest_whole(holdings, len(self._layout.holders), join.steps_done)
         if version is not None:
@@ -56,7 +59,7 @@ class PieceSettlement(Settlement):
             return self._recover(version, standings)
         is_new = join.checkpoint is None or join.weights_only
         if is_new and any(one.position != NO_STATE for one in standings):
-            self._prepared.is_spent = self._prepared.run is not None
+            prepared.is_spent = prepared.run is not None
             raise self._bereft("a piece of the state has no holder left, and no checkpoint has it")
         self._check_not_bereft(join.steps_done)
         if join.checkpoint is None:
@@ -77,12 +80,26 @@ class PieceSettlement(Settlement):
         live = strategy.give(run.state) if run is not None and run.state.step == step else {}
         return strategy.kept.get(step, {}) | live
 
-    def _hold(self, pieces: Mapping[int, StateBlob]) -> None:
-        """Keep this rank's pieces of the new layout, and let go of all others."""
-        strategy = self._prepared.strategy
+    def _take(self, common: Arrived | None, pieces: Mapping[int, StateBlob]) -> None:
+        """Take over the common part, if it is another, and this rank's pieces of the new layout; let go of all others.
+
+        Raises:
+            Bereft: this rank cannot go back. A state leaves out what is still as it was built, such as a target network before
+                its first update, and only a new adapter has that again.
+        """
+        strategy, run = self._prepared.strategy, self._begin_run()
+        goes_back = common is not None and common.step < run.state.step
+        restored = contents_of(common.blob) if common else set()
+        if common is not None:
+            run.take(strategy, *common)
         strategy.kept.clear()
         mine = self._layout.held_by(self._group.rank)
-        strategy.take(self._begin_run().state, {piece: pieces[piece] for piece in mine})
+        strategy.take(run.state, {piece: pieces[piece] for piece in mine})
+        if goes_back and (newer := contents_of(run.blob(strategy)) - restored):
+            self._prepared.is_spent = True
+            raise Bereft(
+                f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
+            )
 
     # --- from the ranks ----------------------------------------------------------------------------------------
 
@@ -107,9 +124,7 @@ class PieceSettlement(Settlement):
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
         self._group.barrier()
-        if common is not None:
-            self._begin_run().take(strategy, *common)
-        self._hold(pieces | arrived)
+        self._take(common, pieces | arrived)
         return _named(sorted({holder, *(move.source for move in moves)}))
 
     def _pass_common(
@@ -145,9 +160,7 @@ class PieceSettlement(Settlement):
         owned = [layout.owned_by(rank) for rank in range(group.world_size)]
         pieces = {piece: strategy.initial(prepared.fresh, piece) for piece in owned[group.rank]}
         pieces |= send_pieces(group, moves_to(layout, owned), pieces)
-        if common is not None:
-            self._begin_run().take(strategy, *common)
-        self._hold(pieces)
+        self._take(common, pieces)
         return "scratch" if file is None else "a file of weights"
 
     # --- from a checkpoint -------------------------------------------------------------------------------------
@@ -170,13 +183,10 @@ class PieceSettlement(Settlement):
             common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
         elif is_own:
             check_unchanged(common.values, step)
-        run = self._begin_run()
-        run.take(strategy, common, step)
+        pieces = {piece: StateBlob(one.tensors, {}, one.regions) for piece, one in pieces.items()}
+        self._take(Arrived(common, step, []), pieces)
         if not is_own:
-            run.begin_anew()
-        self._hold(
-            {piece: StateBlob(one.tensors, {}, one.regions) for piece, one in pieces.items()}
-        )
+            self._begin_run().begin_anew()
 
     def _region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
         if self._join.weights_only and piece != COMMON and not name.startswith(MODEL_PREFIX):

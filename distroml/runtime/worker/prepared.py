@@ -67,7 +67,7 @@ class Prepared:
     outline: dict[str, Tensor] = field(default_factory=dict)
     """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
     is_spent: bool = False
-    """Whether the run must begin again, although ``fresh`` has been trained: then the process prepares once more."""
+    """Whether the run goes back further than this process can undo its training: then the process prepares once more."""
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -113,7 +113,6 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     return Prepared(
         plan=plan,
         strategy=strategy,
-        outline=strategy.outline(fresh) if plan.spec.init_from else {},
         dataset=dataset,
         stream=stream,
         fresh=fresh,

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from distroml.errors import CorruptCheckpoint
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
+from distroml.runtime.checkpoint.shard_file import SHARDED_FORMAT
 from distroml.runtime.checkpoint.stores.opening import LOCAL
 from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
@@ -206,8 +207,9 @@ class Settlement:
             self._begin_run().take(strategy, blob, 0)
             return
         manifest, blob = read_checkpoint(store, checkpoint)
-        for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
-            del blob.tensors[name]
+        if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
+            for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
+                del blob.tensors[name]
         is_own = self._is_own(checkpoint)
         if is_own:
             check_unchanged(blob.values, manifest.step)

@@ -53,6 +53,8 @@ class Kill:
     """0: before the next step. n: the first victim dies in its n-th collective from then on, the others just after it."""
     replace: bool = True
     """False: the survivors go on alone."""
+    bereft: bool = False
+    """Whether survivors must build their model anew, in further generations. Only for the last event."""
 
     def victims(self, nodes: Sequence[str]) -> list[int]:
         if isinstance(self.who, str):
@@ -195,6 +197,8 @@ class _Run:
             self._wait_held(event.held(before))
         self.form(event.seats(before), after, planned=isinstance(event, Resize))
         (self._directory / f"released-{self._generation - 1}").touch()
+        while isinstance(event, Kill) and event.bereft and self._is_given_up():
+            self.form(range(len(after)), after)
         self._wait(lambda: bool(self._restored()), "the ranks to have their state")
         source, self._resume_step = self._restored()[0]
         self._played.sources.append(source)
@@ -238,6 +242,15 @@ class _Run:
             "the survivors to notice",
         )
         self._commit()
+
+    def _is_given_up(self) -> bool:
+        ranks = self._played.ranks
+
+        def have_left() -> bool:
+            return all(self._generation in (p.generation for p in one.parked) for one in ranks)
+
+        self._wait(lambda: have_left() or len(self._restored()) == len(ranks), "ranks to settle")
+        return have_left()
 
     def _restored(self) -> list[tuple[str, int]]:
         marks = (one.marks.get(self._generation) for one in self._played.ranks)

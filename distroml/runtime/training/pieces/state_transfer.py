@@ -19,6 +19,7 @@ from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.state.at_rest import from_store, to_store
+from distroml.runtime.training.state.tensor_bytes import flat_bytes
 from distroml.runtime.training.state.train_state import StateBlob
 
 ROUND_BYTES = 64 * 1024 * 1024
@@ -177,7 +178,7 @@ def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tens
     parts: list[Tensor] = []
     room = round_bytes
     for tensor in tensors:
-        left = tensor.reshape(-1).view(torch.uint8)
+        left = flat_bytes(tensor)
         while len(left):
             part, left = left[:room], left[room:]
             parts.append(part)

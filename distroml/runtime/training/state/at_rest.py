@@ -17,10 +17,11 @@ from distroml.runtime.checkpoint.manifest import (
     METRICS_VALUE,
     MODEL_PREFIX,
     OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
     VALUES_PREFIX,
 )
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
-from distroml.runtime.training.state.carried import Carried
+from distroml.runtime.training.state.carried import LATE, Carried
 from distroml.runtime.training.state.module_names import parameters_by_name, plain_names
 from distroml.runtime.training.state.plain_values import (
     EXACT,
@@ -134,6 +135,12 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
     if carried is not None:
         carried.load(state, values.get("carried", {}), aside, device)
     return state
+
+
+def contents_of(blob: StateBlob) -> set[str]:
+    """The names of its tensors, but for a strategy's own, and of the adapter's attributes that it carries."""
+    carried = {f"self.{name}" for name in blob.values.get("carried", ()) if name != LATE}
+    return carried | {name for name in blob.tensors if not name.startswith(STRATEGY_PREFIX)}
 
 
 def with_model(state: StateBlob, other: StateBlob) -> StateBlob:

@@ -8,10 +8,7 @@ from collections.abc import Callable, Iterable
 from torch import Tensor
 
 from distroml.runtime.checkpoint.manifest import VALUES_PREFIX
-from distroml.runtime.training.state.tensor_bytes import (
-    dtype_name,
-    tensor_view,
-)
+from distroml.runtime.training.state.tensor_bytes import dtype_name, tensor_view
 from distroml.runtime.training.state.train_state import StateBlob
 
 

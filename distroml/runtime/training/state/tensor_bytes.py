@@ -111,9 +111,13 @@ def oddity(tensor: Tensor) -> str:
 
 def tensor_view(tensor: Tensor) -> memoryview:
     """The bytes of a tensor, row by row; without a copy where it is contiguous and on the CPU."""
+    return memoryview(flat_bytes(tensor.detach().cpu()).numpy())
+
+
+def flat_bytes(tensor: Tensor) -> Tensor:
+    """The same as a tensor, on its device."""
     # Not reshape, which leaves the stride of a single element that was cut from a column as it is.
-    flat = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,))
-    return memoryview(flat.view(torch.uint8).numpy())
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def buffer_bytes(tensors: dict[str, Tensor]) -> int:

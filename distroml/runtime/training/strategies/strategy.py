@@ -25,9 +25,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
+from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.layout.pieces import COMMON, Layout
+from distroml.runtime.layout.placement import has_pieces
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.dist import Dist
@@ -104,7 +106,14 @@ class Strategy(StepRules):
 
     def serialize_state(self, state: TrainState) -> StateBlob:
         """The common part, of a new state too."""
-        return self.adapter.serialize_state(state)
+        blob = self.adapter.serialize_state(state)
+        reserved = [name for name in blob.tensors if name.startswith(STRATEGY_PREFIX)]
+        if reserved and has_pieces(self.spec):
+            raise DistroMLError(
+                f"serialize_state returns a tensor '{reserved[0]}', but in this job names that begin with "
+                f"'{STRATEGY_PREFIX}' belong to the strategy. Give it another name."
+            )
+        return blob
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
         """Take over a common part, which may be from a checkpoint of any strategy."""

@@ -14,6 +14,7 @@ def piece_of(number):
     region = Region.whole((5, 9)).chunk(number, 4, dimension=1)
     tensors = {
         "columns": torch.arange(45.0).view(5, 9)[region.index],
+        "corner": torch.eye(3)[:1, 0],
         "step": torch.tensor(number),
         "odd": torch.full((7 * number + 1,), number, dtype=torch.bfloat16),
     }
