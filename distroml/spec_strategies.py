@@ -55,17 +55,8 @@ METHODS: Final[dict[str, tuple[str, ...]]] = {
 }
 """Each method of compression, with those fields of ``compression`` that it reads and others do not."""
 DEFAULT_METHOD: Final = "bf16"
-COMPRESSES: Final[dict[str, tuple[str, ...]]] = {
-    "data_parallel": tuple(METHODS),
-    "local_sgd": ("bf16", "fp16"),
-    "diloco": ("bf16", "fp16"),
-    "parameter_server": ("bf16", "fp16"),
-    "zero": ("bf16", "fp16"),
-    "fsdp": ("bf16", "fp16"),
-    "pipeline": ("bf16", "fp16"),
-    "tensor": ("bf16", "fp16"),
-}
-"""The methods that each strategy can use."""
+CASTS: Final = ("bf16", "fp16")
+"""The methods that every strategy can use. The others need ``data_parallel``."""
 
 _Count = Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
 _Steps = Annotated[int, Meta(ge=1, le=MAX_INTERVAL_STEPS)]
@@ -291,11 +282,9 @@ def _check_read(
 def _check_compression(spec: JobSpec) -> None:
     compression, kind = spec.compression, spec.distributed.kind
     _check_read("compression", compression, compression.method or DEFAULT_METHOD, METHODS)
-    possible = COMPRESSES.get(kind, ())
-    if compression.codec not in (None, *possible):
-        advice = f"use: {', '.join(possible)}" if possible else "leave compression out"
+    if kind != "data_parallel" and compression.codec not in (None, *CASTS):
         raise InvalidSpec(
-            f"compression.method '{compression.codec}' does not work with the strategy '{kind}'; {advice}.",
+            f"compression.method '{compression.codec}' does not work with the strategy '{kind}'; use: {', '.join(CASTS)}.",
             field="compression.method",
         )
 

@@ -54,6 +54,15 @@ def test_sums_pass_through_three_replicas_in_order(agent: AgentStub) -> None:
     assert play(agent, spec, nodes="aabbc").digest == play(agent, job(workers=6), nodes="a").digest
 
 
+def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) -> None:
+    spec = job("hsdp", compression="bf16")
+    played = play(agent, spec, Kill("b", step=7, replace=False), nodes="aabb")
+    assert played.digest == play(agent, spec, nodes="aab").digest
+    exact = undisturbed(agent, job())
+    assert played.digest != exact.digest
+    assert played.outcome.metrics["loss"] == pytest.approx(exact.outcome.metrics["loss"], rel=1e-3)
+
+
 @pytest.mark.parametrize(
     "fields",
     [

@@ -1,7 +1,7 @@
 """Adds up the gradients of a fully sharded model, between the exchanges that gather its units.
 
 With replicas, a sum passes from one replica to the next, and each adds its shards to it. That is the order of the shards, and
-only sums travel between replicas.
+only sums travel between replicas. With compression each replica rounds the sum that it passes on.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class UnitExchange(ReduceScatter):
         """One delivery for each replica, and one from the last of them to the other holders."""
         sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
         sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
-        # A sum in half precision is rounded once, so it cannot be passed on halfway.
-        width = count if dtype in HALF else len(sums.layout.holders)
+        # Data parallel rounds the sum for a parameter in half precision once, so that cannot be passed on halfway.
+        width = count if sums.pieces.forms[name].dtype in HALF else len(sums.layout.holders)
         adder: tuple[int, ...] = ()
         for first in range(0, count, width):
             shards = range(first, first + width)
