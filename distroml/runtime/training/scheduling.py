@@ -117,7 +117,8 @@ def _says_step(code: CodeType, *, of_self: bool) -> bool:
     Args:
         of_self: ``self.scheduler`` counts as well.
     """
-    read = [one.argval for one in dis.get_instructions(code)]
+    # Disassembling takes a millisecond for each function, and a recovery waits for it.
+    read = [one.argval for one in dis.get_instructions(code)] if "step" in code.co_names else []
     if any(
         (name, method) == ("scheduler", "step") and (of_self or owner != "self")
         for owner, name, method in zip(read, read[1:], read[2:], strict=False)

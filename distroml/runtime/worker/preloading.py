@@ -23,7 +23,9 @@ def preload() -> None:
 
     import distroml.runtime.script.entry
     import distroml.runtime.worker.entry  # noqa: F401
+    from distroml.runtime.training.strategies.choosing import preload_strategies
 
+    preload_strategies()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     disown_finalizers()

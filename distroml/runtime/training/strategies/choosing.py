@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from importlib import import_module
+from pkgutil import iter_modules
 
 from distroml.runtime.layout.mesh import mesh_of
 from distroml.runtime.training.adapter import FrameworkAdapter
@@ -23,7 +25,7 @@ _CLASSES = {
     "diloco": "diloco.DiLoCo",
     "parameter_server": "parameter_server.ParameterServer",
 }
-"""Imported on demand: the parts of torch that some of them need take long to load."""
+"""By name, so that one which the installed torch cannot run does not stop the others."""
 
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:
@@ -31,6 +33,13 @@ def strategy_of(adapter: FrameworkAdapter) -> Strategy:
     module, name = _class_of(adapter.spec).split(".")
     kind: type[Strategy] = getattr(import_module(f"{__package__}.{module}"), name)
     return kind(adapter)
+
+
+def preload_strategies() -> None:
+    """Import them all, so that a recovery does not wait for that."""
+    for module in iter_modules(import_module(__package__).__path__):
+        with suppress(ImportError, AttributeError):  # a job that needs it gets the error
+            import_module(f"{__package__}.{module.name}")
 
 
 def _class_of(spec: JobSpec) -> str:
