@@ -14,7 +14,7 @@ from functools import cache
 from torch import Tensor, nn
 
 from distroml.runtime.training.fully_sharded.gathering import Gathering
-from distroml.runtime.training.gradients.reduction import HALF
+from distroml.runtime.training.gradients.host_sum import summing_dtype
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.sharded.reduce_scatter import Bucket, ReduceScatter
@@ -88,7 +88,8 @@ class UnitExchange(ReduceScatter):
         sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
         sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
         # Data parallel rounds the sum for a parameter in half precision once, so that cannot be passed on halfway.
-        width = count if sums.pieces.forms[name].dtype in HALF else len(sums.layout.holders)
+        own = sums.pieces.forms[name].dtype
+        width = count if summing_dtype(own) != own else len(sums.layout.holders)
         adder: tuple[int, ...] = ()
         for first in range(0, count, width):
             shards = range(first, first + width)
