@@ -48,7 +48,7 @@ class Wire:
         gathered = rows
         if shards.world_size > 1:
             gathered = rows.new_empty(shards.count, width)
-            self._line.all_to_all(
+            self._line.duplex.all_to_all(
                 gathered.view(-1),
                 rows.view(-1).repeat(shards.world_size),
                 [size * width for size in shards.sizes],

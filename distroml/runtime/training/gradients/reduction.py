@@ -107,7 +107,7 @@ class OrderedSum:
         self.reduce_with_note(bucket, nothing)
 
     def _reduce_large(self, bucket: Bucket) -> None:
-        shards = self._shards
+        shards, line = self._shards, self._line.duplex
         world, own = shards.world_size, len(shards.mine)
         part = -(-bucket.count // world)
         dtype = bucket.rows.dtype
@@ -118,12 +118,12 @@ class OrderedSum:
             by_rank = bucket.rows[:own, : part * world].view(own, world, part).transpose(0, 1)
             sent.view(world, own, part).copy_(by_rank)
         received = self._memory(bucket, "received", shards.count * part, dtype)
-        self._line.all_to_all(
+        line.all_to_all(
             received, sent, [size * part for size in shards.sizes], [own * part] * world
         )
         parts = received.view(shards.count, part)
         _add_in_order(parts)
-        self._line.all_gather_into(bucket.rows[0, : part * world], _first_for_all(parts[:world]))
+        line.all_gather_into(bucket.rows[0, : part * world], _first_for_all(parts[:world]))
 
     def _memory(self, bucket: Bucket, use: str, size: int, dtype: torch.dtype) -> Tensor:
         """Touched once, then reused: fresh memory costs more than the copy into it."""

@@ -93,6 +93,11 @@ class Group(ABC):
         """
         return SubGroup(self, ranks, channel or self._channel)
 
+    @property
+    def duplex(self) -> Group:
+        """The same ranks, for large exchanges, which should use both directions of a link at once."""
+        return self
+
     # --- messages ----------------------------------------------------------------------------------------------
 
     def send(self, values: Tensor, to: int, tag: int = 0) -> None:

@@ -184,6 +184,12 @@ class RankGroup(Group):
             raise RuntimeError(f"the ranks are not connected for tensors on {device}")
         return self.device_group
 
+    @property
+    def duplex(self) -> Group:
+        """Gloo's all_to_all sends before it says that it is ready to receive. That notice queues behind the data, and so the two
+        directions take turns. A subgroup's collectives go through ``post``, which receives first."""
+        return self.sub(self.ranks, "duplex")
+
     def close(self) -> None:
         """Give the group up. Its destructor may block for long, so it is left to a thread."""
         self.abort(f"generation {self.generation} was left")
@@ -262,7 +268,7 @@ class RankGroup(Group):
         self.check()
         works: list[c10d.Work] = []
         try:
-            for values, rank in receives:
+            for values, rank in receives:  # first: see ``duplex``
                 works.append(self._group.recv([values], rank, route.number))
             for values, rank in sends:
                 works.append(self._group.send([values], rank, route.number))

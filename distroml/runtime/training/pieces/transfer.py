@@ -81,7 +81,7 @@ def _exchange_tensors(
         parts, sent = _next_round(sending)
         targets, received = _next_round(receiving)
         flat = torch.empty(sum(received), dtype=torch.uint8)
-        group.all_to_all(flat, torch.cat([flat[:0], *parts]), received, sent)
+        group.duplex.all_to_all(flat, torch.cat([flat[:0], *parts]), received, sent)
         if targets:
             torch._foreach_copy_(targets, flat.split([len(one) for one in targets]))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 import torch
@@ -50,6 +51,16 @@ def test_messages_keep_their_order_within_a_tag_and_a_group(transport: Transport
         return came.tolist()
 
     assert run_ranks(2, work) == [[0, 32], [3, 2, 0, 1]]
+
+
+def test_a_duplex_exchange_is_ready_to_receive_before_it_sends() -> None:
+    def work(world: RankGroup) -> tuple[list[str], list[int]]:
+        came = torch.zeros(2, dtype=torch.int64)
+        with mock.patch.object(world, "_handle", wraps=world._handle) as backend:
+            world.duplex.all_to_all(came, torch.full((2,), world.rank), [1, 1], [1, 1])
+        return [call[0] for call in backend.method_calls], came.tolist()
+
+    assert run_ranks(2, work) == [(["recv", "send"], [0, 1])] * 2
 
 
 @pytest.mark.parametrize("size", [0, 7, 50_003])
