@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import gc
+import sys
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -105,6 +107,38 @@ class Tangled(Plain):
         return found
 
 
+class Leaky(nn.Linear):
+    """Uses its input twice, and has results in a list of its caller's, in an attribute and in an object."""
+
+    def forward(self, x: Tensor, skips: list[Tensor]) -> Any:
+        y = super().forward(x).tanh() + x
+        skips.append(y)
+        self.penalty = (y @ self.weight).square().mean()
+        return SimpleNamespace(y=y)
+
+
+class Leaks(Plain):
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        return nn.ModuleList(Leaky(WIDTH, WIDTH) for _ in range(3))
+
+    def forward(self, module: Any, batch: Any) -> Any:
+        assert not torch.distributed.is_initialized(), "libraries would take it for all ranks"
+        x, skips = batch[0], [batch[0]]
+        for layer in module:
+            x = layer(x, skips).y + x
+        return (x + sum(skips)) / (1 + sum(vars(layer).pop("penalty") for layer in module))
+
+
+class Adversarial(Plain):
+    """Has a backward pass of its own before that of the step."""
+
+    def forward(self, module: nn.Module, batch: Any) -> Any:
+        with torch.enable_grad():
+            x = batch[0].unsqueeze(1).requires_grad_()
+            (slope,) = torch.autograd.grad(module(x).relu_().sum(), x)
+        return module(batch[0] + slope.squeeze(1))
+
+
 class OnMeta(Plain):
     hidden, layers = 200, 2
 
@@ -143,6 +177,18 @@ class Deep(OnMeta):
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         model_bytes = sum(one.nbytes for one in state.model.parameters())
         return {"most": max(dist.all_gather([self.most_bytes]))[0] / model_bytes}
+
+
+class CountsImports(Plain):
+    def init_distributed(self, plan: Any) -> None:
+        self.modules = len(_distributed_modules())
+
+    def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
+        return {"imported": len(_distributed_modules()) - self.modules}
+
+
+def _distributed_modules() -> list[str]:
+    return [name for name in sys.modules if name.startswith(("distroml", "torch.distributed"))]
 
 
 class Clamps(Plain):

@@ -49,6 +49,12 @@ def test_ranks_and_nodes_are_lost_and_come_back(agent: AgentStub, strategy: str)
     assert played.steps_lost == [1, 0, 0, 0, 0]
 
 
+@pytest.mark.parametrize("strategy", ["fsdp", "pipeline"])
+def test_a_new_worker_finds_its_strategy_imported(agent: AgentStub, strategy: str) -> None:
+    spec = job(strategy, 2, **own("CountsImports", steps=1))
+    assert play(agent, spec).outcome.metrics["imported"] == 0
+
+
 def test_sums_pass_through_three_replicas_in_order(agent: AgentStub) -> None:
     spec = job("hsdp", 6, distributed={"mesh": {"replica": 3, "shard": 2}})
     assert play(agent, spec, nodes="aabbc").digest == play(agent, job(workers=6), nodes="a").digest
@@ -68,6 +74,8 @@ def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) 
     [
         pytest.param(GPT, id="gpt"),
         pytest.param(own("Tangled"), id="tangled"),
+        pytest.param(own("Leaks"), id="leaks"),
+        pytest.param(own("Adversarial"), id="adversarial"),
         pytest.param({"precision": "bf16", "hyperparameters": {"accumulate": 3}}, id="bf16"),
         pytest.param({"precision": "fp16"}, id="fp16"),
         pytest.param({"compression": {"enabled": True, "method": "bf16"}}, id="compressed"),

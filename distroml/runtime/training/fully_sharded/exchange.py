@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import cache
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from torch import Tensor, nn
 
+from distroml.runtime.training.fully_sharded.calls import hook_graph
 from distroml.runtime.training.fully_sharded.gathering import Gathering
-from distroml.runtime.training.gradients.host_sum import summing_dtype
+from distroml.runtime.training.fully_sharded.unit import Unit
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.group.collectives import summing_dtype
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.sharded.reduce_scatter import Bucket, ReduceScatter
 from distroml.runtime.training.sharded.sums import Key, Sums
@@ -29,7 +31,7 @@ class UnitExchange(ReduceScatter):
     """Leaves the sums with all holders of each piece.
 
     Args:
-        late: parameters whose gradients may come at the very end, such as a tied embedding. No others wait for them.
+        units: gradients of the first may come at the very end, as those of a tied embedding do. No others wait for them.
     """
 
     def __init__(
@@ -41,20 +43,26 @@ class UnitExchange(ReduceScatter):
         advice: str,
         *,
         gathering: Gathering,
-        late: Collection[nn.Parameter],
+        units: Sequence[Unit],
     ) -> None:
         super().__init__(trained, shards, sums, summed, advice)
-        self._gathering, self._late = gathering, late
-        self._shipments_of = cache(self._plan_shipments)
+        self._gathering, self._units = gathering, units
+        self._shipments: dict[tuple[str, ...], list[Shipment]] = {}
 
     def follow_the_model(self) -> None:
         super().follow_the_model()
         if self._usual is None:  # there is no room for a first pass that only counts gradients
             self._usual = Counter()
-            self._shipments_of.cache_clear()
+            self._shipments.clear()
+
+    def backward(self, loss: Tensor | None, place: int, **how: Any) -> Tensor | None:
+        if loss is not None:
+            hook_graph(loss, (call for unit in self._units for call in unit.calls))
+        return super().backward(loss, place, **how)
 
     def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
-        return sorted(super()._in_order(), key=lambda item: item[0] in self._late)
+        late = set(self._units[0].parameters.values())
+        return sorted(super()._in_order(), key=lambda item: item[0] in late)
 
     def _start(self, bucket: Bucket) -> None:
         """In this thread, since all ranks need gathers and sums in one order."""
@@ -71,8 +79,11 @@ class UnitExchange(ReduceScatter):
             part, shards = key
             return sums.target(part) if shards[place] == SUM_SO_FAR else read(part, shards[place])
 
-        with sums.counted(bucket.names):
-            for shipment in self._shipments_of(tuple(bucket.names)):
+        names = tuple(bucket.names)
+        if names not in self._shipments:
+            self._shipments[names] = self._plan_shipments(names)
+        with sums.counted(names):
+            for shipment in self._shipments[names]:
                 shipment.run(term, lambda key: sums.target(key[0]))
 
     def _plan_shipments(self, names: tuple[str, ...]) -> list[Shipment]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -32,7 +31,8 @@ class Gathering:
     def __init__(self, units: Sequence[Sequence[str]], sums: Sums, shards: LogicalShards) -> None:
         self._units, self._shards = units, shards
         self._pieces, self._transport, self._layout = sums.pieces, sums.transport, sums.layout
-        self._shipment_of = lru_cache(MAX_PLANS * len(units))(self._plan)
+        self._shipments: dict[tuple[int, ...], Shipment] = {}
+        """Not by ``lru_cache``, whose reference cycle would keep the generation's gradients until a garbage collection."""
         self.waited_s = 0.0
         """For how long this rank has waited in ``fetch`` in all."""
 
@@ -63,6 +63,13 @@ class Gathering:
                     lambda key: into[key[1]][cut[key[1]][key[0]].index],
                 )
         return wishes
+
+    def _shipment_of(self, wishes: tuple[int, ...]) -> Shipment:
+        known = self._shipments
+        known[wishes] = known.pop(wishes, None) or self._plan(wishes)
+        if len(known) > MAX_PLANS * len(self._units):
+            del known[next(iter(known))]
+        return known[wishes]
 
     def _plan(self, wishes: tuple[int, ...]) -> Shipment:
         return self._transport.plan(

@@ -11,12 +11,17 @@ from typing import Any, ClassVar, NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.console import say
-from distroml.runtime.training.fully_sharded.flat_memory import FlatMemory
+from distroml.runtime.training.fully_sharded.calls import (
+    Call,
+    after_backward,
+    in_backward,
+    next_number,
+)
+from distroml.runtime.training.fully_sharded.flat_memory import FlatMemory, Pool
 from distroml.runtime.training.sharded.guards import uses_values
 from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import hollow
@@ -36,6 +41,8 @@ class Unit:
             hollow(parameter, pieces.device)
         self._hollow = {name: one.data for name, one in self.parameters.items()}
         self._is_pinned = False
+        self.calls: list[Call] = []
+        """Its forward passes that a backward pass may follow."""
 
     @contextmanager
     def computing(self) -> Iterator[None]:
@@ -94,7 +101,7 @@ class ModuleUnit(Unit):
         pieces: Pieces,
         fetch: Fetch,
         module: nn.Module,
-        mesh: DeviceMesh,
+        pool: Pool,
     ) -> None:
         super().__init__(names, pieces, fetch)
         self._module, self._inner = module, module.forward
@@ -102,8 +109,7 @@ class ModuleUnit(Unit):
         self._absent = type("Parameter", (_Absent,), {"unit": self})
         self._has_warned = False
         forms = {name: pieces.forms[name] for name in names}
-        self._memory = FlatMemory(forms, self._fill, mesh, pieces.device)
-        self._views = self._memory.views
+        self._memory = FlatMemory(forms, pool)
 
     def __deepcopy__(self, memo: object) -> NoReturn:
         raise DistroMLError("Under fsdp the model cannot be copied. Use its state_dict().")
@@ -121,56 +127,68 @@ class ModuleUnit(Unit):
     def _begin(self) -> None:
         self._inner, self._own_forward = self._module.forward, vars(self._module).get("forward")
         self._module.forward = self._forward
-        self._release()
+        self._mark_absent()
 
     def _end(self) -> None:
         del self._module.forward
         if self._own_forward is not None:
             self._module.forward = self._own_forward
         super()._end()
-        self._memory.reset()
+        self._memory.free()
+        self.calls.clear()
 
     @torch.compiler.disable
     def _forward(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_pinned:
             return self._inner(*args, **kwargs)
+        was_gathered, first = self._memory.is_allocated, next_number()
         try:
-            return self._memory.call(self._compute, *args, **kwargs)
+            self._gather()
+            outputs = self._lasting(self._inner(*args, **kwargs))
+            if not in_backward():
+                self._check_unchanged()
         finally:
-            if not _in_backward():  # else it was recomputed, and its gradients come next
-                self._release()
-
-    def _compute(self, /, *args: Any, **kwargs: Any) -> Any:
-        self._point_at(self._views)
-        outputs = self._inner(*args, **kwargs)
-        if not _in_backward():
-            self._check_unchanged()
-        if any(map(self._is_fleeting, _tensors(outputs))):
-            outputs = tree_map_only(self._is_fleeting, Tensor.clone, outputs)
-        for tensor in _tensors(outputs):
-            if tensor.grad_fn is not None:
-                tensor.register_hook(_refuse_second_order)
+            call = Call(range(first, next_number()), self._gather_for_backward, self._free)
+            gradients_come_next = in_backward() and call.numbers  # it was recomputed
+            if not was_gathered and not gradients_come_next:
+                self._free()
+        if call.numbers:
+            call.gather_for(one for one in tree_leaves(outputs) if isinstance(one, Tensor))
+            if not in_backward():  # whose thread may have numbers of its own
+                self.calls.append(call)
         return outputs
 
-    def _is_fleeting(self, value: Any) -> bool:
-        """Whether an output lies in memory that is about to be freed, or is a view: changed in place, that would lose the hook
-        by which the parameters come back for the backward pass."""
-        if not isinstance(value, Tensor) or value.layout != torch.strided or value.is_nested:
-            return False
-        storage = next(iter(self._views.values())).untyped_storage()
-        return value.untyped_storage() is storage or (value.requires_grad and value._is_view())
+    def _lasting(self, outputs: Any) -> Any:
+        """With copies of those that are weights or views of them."""
+        if any(map(self._memory.contains, tree_leaves(outputs))):
+            return tree_map_only(self._memory.contains, Tensor.clone, outputs)
+        return outputs
 
-    def _fill(self) -> None:
-        self._fetch(self._views)
-        if _in_backward() and not self._is_pinned:
-            self._point_at(self._views)
-            torch.autograd.Variable._execution_engine.queue_callback(self._release)
+    def _gather(self) -> None:
+        if not self._memory.is_allocated:
+            self._memory.allocate()
+            self._fetch(self._memory.views)
+            if not self._is_pinned:
+                self._point_at(self._memory.views)
 
-    def _release(self) -> None:
-        if not self._is_pinned:
-            self._point_at(self._hollow)
-            for parameter in self.parameters.values():
-                parameter.__class__ = self._absent
+    def _gather_for_backward(self, _gradients: object) -> None:
+        if torch.is_grad_enabled():
+            raise DistroMLError(
+                "Gradients with create_graph=True need weights after fsdp has freed them. Leave those modules out of the "
+                "adapter's fsdp_units, or use distributed.strategy: zero."
+            )
+        self._gather()
+        after_backward(self._free)  # at the latest
+
+    def _free(self) -> None:
+        if self._memory.is_allocated and not self._is_pinned:
+            self._mark_absent()
+        self._memory.free()
+
+    def _mark_absent(self) -> None:
+        self._point_at(self._hollow)
+        for parameter in self.parameters.values():
+            parameter.__class__ = self._absent
 
 
 class _Absent(nn.Parameter):
@@ -187,19 +205,3 @@ class _Absent(nn.Parameter):
             return function(*args, **kwargs or {})
         with torch._C.DisableTorchFunctionSubclass():
             return function(*args, **kwargs or {})
-
-
-def _tensors(values: Any) -> list[Tensor]:
-    return [one for one in tree_leaves(values) if isinstance(one, Tensor)]
-
-
-def _in_backward() -> bool:
-    return torch._C._current_graph_task_id() != -1
-
-
-def _refuse_second_order(_gradient: Tensor) -> None:
-    if torch.is_grad_enabled():
-        raise DistroMLError(
-            "Gradients with create_graph=True need weights after fsdp has freed them. Leave those modules out of the "
-            "adapter's fsdp_units, or use distributed.strategy: zero."
-        )

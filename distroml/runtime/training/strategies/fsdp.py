@@ -18,15 +18,13 @@ from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.fully_sharded.choosing import default_units, parameters_by_unit
 from distroml.runtime.training.fully_sharded.exchange import UnitExchange
-from distroml.runtime.training.fully_sharded.flat_memory import unconnected_mesh
+from distroml.runtime.training.fully_sharded.flat_memory import Pool
 from distroml.runtime.training.fully_sharded.gathering import Gathering
-from distroml.runtime.training.fully_sharded.heap import keep_off_the_heap
 from distroml.runtime.training.fully_sharded.unit import ModuleUnit, Unit
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.torch_bridge import broken_as_such
 from distroml.runtime.training.sharded.cutting import Cut, balanced
 from distroml.runtime.training.sharded.optimizers import better_whole
 from distroml.runtime.training.state.module_names import parameters_by_name
@@ -53,8 +51,6 @@ class Fsdp(ShardedStrategy):
         chosen = self.adapter.fsdp_units(state.model)
         units = default_units(state.model) if chosen is None else chosen
         by_unit = parameters_by_unit(state.model, units)
-        if self.adapter.device.type == "cpu":
-            keep_off_the_heap([sum(one.nbytes for one in some) for some in by_unit.values()])
         self._names = {
             unit: [self.pieces.names[one] for one in parameters]
             for unit, parameters in by_unit.items()
@@ -77,9 +73,9 @@ class Fsdp(ShardedStrategy):
     def _make_units(self) -> Iterator[Unit]:
         (_, rest), *others = self._names.items()
         yield Unit(rest, self.pieces, partial(self._fetch, 0))
-        mesh = unconnected_mesh(self.adapter.device)
+        pool = Pool(self.adapter.device)
         for number, (module, names) in enumerate(others, 1):
-            yield ModuleUnit(names, self.pieces, partial(self._fetch, number), module, mesh)
+            yield ModuleUnit(names, self.pieces, partial(self._fetch, number), module, pool)
 
     def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> None:
         self._gathering.fetch(unit, into)
@@ -97,7 +93,7 @@ class Fsdp(ShardedStrategy):
             self._summed,
             self.for_whole_gradients,
             gathering=self._gathering,
-            late=set(self._units[0].parameters.values()),
+            units=self._units,
         )
 
     @contextmanager
@@ -110,8 +106,12 @@ class Fsdp(ShardedStrategy):
         self.gradients_summed(used, on_buddies=True)
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
-        with self._computing(dist), broken_as_such(self.seat.group):
-            returned = super().evaluate(state, dist)
+        with self._computing(dist):
+            try:
+                returned = super().evaluate(state, dist)
+            except Exception:
+                self.seat.group.check()  # torch may have wrapped what a gather raised
+                raise
             self._gathering.serve_until_done()
         return returned
 

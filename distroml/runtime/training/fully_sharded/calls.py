@@ -1,0 +1,84 @@
+"""Has the parameters of a unit come back for exactly those nodes of the autograd graph that its forward pass made.
+
+Autograd numbers its nodes as it makes them, so a call of a unit is a range of numbers. Hooks on the inputs and outputs of a module
+would miss what leaves it in other ways: an auxiliary loss in an attribute, a tensor within a distribution. And no node is added,
+so gradients are added up in the order that they have without sharding.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node
+
+
+@dataclass
+class Call:
+    """One forward pass of a unit."""
+
+    numbers: range
+    gather: Callable[..., None]
+    free: Callable[[], None]
+    _waiting: int = 0
+
+    def gather_for(self, outputs: Iterable[Tensor]) -> None:
+        """For backward passes that ``hook_graph`` does not see, such as ``torch.autograd.grad``."""
+        for output in outputs:
+            # A view that is changed in place loses its own node.
+            for tensor in (output,) if output._base is None else (output, output._base):
+                if tensor.grad_fn is not None and _number_of(tensor.grad_fn) in self.numbers:
+                    tensor.grad_fn.register_prehook(self.gather)
+
+    def surround(self, nodes: Sequence[Node]) -> None:
+        """Gather before the first of these runs, and free after the last."""
+        self._waiting = len(nodes)
+        for node in nodes:
+            node.register_prehook(self.gather)
+            node.register_hook(self._after_node)
+
+    def _after_node(self, *_gradients: object) -> None:
+        self._waiting -= 1
+        if not self._waiting:
+            self.free()
+
+
+def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
+    """Prepare the backward pass of a loss."""
+    nodes = sorted(_nodes_behind(loss), key=_number_of)
+    numbers = [_number_of(node) for node in nodes]
+    for call in calls:
+        first, end = (bisect_left(numbers, at) for at in (call.numbers.start, call.numbers.stop))
+        call.surround(nodes[first:end])
+
+
+def next_number() -> int:
+    """That of the next node that this thread makes."""
+    return int(torch.autograd._get_sequence_nr())
+
+
+def in_backward() -> bool:
+    """Whether this thread is within a backward pass."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def after_backward(function: Callable[[], None]) -> None:
+    """Call it when the present backward pass ends."""
+    torch.autograd.Variable._execution_engine.queue_callback(function)
+
+
+def _number_of(node: Node) -> int:
+    return node._sequence_nr()
+
+
+def _nodes_behind(loss: Tensor) -> set[Node]:
+    found: set[Node] = set()
+    waiting = [loss.grad_fn]
+    while waiting:
+        if (node := waiting.pop()) is not None and node not in found:
+            found.add(node)
+            waiting += [one for one, _ in node.next_functions]
+    return found
