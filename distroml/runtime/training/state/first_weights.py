@@ -7,6 +7,7 @@ first weights depend neither on the strategy nor on which rank makes which of th
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -87,14 +88,14 @@ def _initialized(
             if isinstance(tensor, Tensor) and tensor in left:
                 left.remove(tensor)
                 yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
-    stand_ins = {tensor: _blank(tensor, "meta") for _, tensor in tensors_of(model)}
+    stand_ins = _StandIns(model)
     for path, module in model.named_modules():
         own = {tensor: leaf for leaf, tensor in _own(module).items() if tensor in left}
         if not own:
             continue
         left -= own.keys()
         blanks = {tensor: _blank(tensor, "cpu") for tensor in _own(module).values()}
-        with _replaced(model, stand_ins | blanks), torch.no_grad():
+        with stand_ins.but_for(blanks), torch.no_grad():
             seed_all(adapter.spec.seed, "weights", plain(path))
             for name, one in {plain(at): model.get_submodule(at) for at in _outwards(path)}.items():
                 adapter.init_module(name, one)
@@ -122,18 +123,37 @@ def _blank(like: Tensor, device: str) -> Tensor:
     return nn.Parameter(blank, like.requires_grad) if isinstance(like, nn.Parameter) else blank
 
 
-@contextmanager
-def _replaced(model: nn.Module, others: dict[Tensor, Tensor]) -> Iterator[None]:
-    tables: list[dict[str, Any]] = [
-        table for one in model.modules() for table in (one._parameters, one._buffers)
-    ]
-    before = [dict(table) for table in tables]
-    for table in tables:
-        table.update({leaf: others.get(tensor, tensor) for leaf, tensor in table.items()})
-    try:
-        yield
-    finally:
-        for table, entries in zip(tables, before, strict=True):
+class _StandIns:
+    """Meta tensors for all those of a model, so that an outer module's method can change only the module in hand."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._tables: list[dict[str, Any]] = [
+            table for one in model.modules() for table in (one._parameters, one._buffers) if table
+        ]
+        on_meta = {tensor: _blank(tensor, "meta") for _, tensor in tensors_of(model)}
+        self._real = [dict(table) for table in self._tables]
+        self._on_meta = [
+            {leaf: on_meta.get(one, one) for leaf, one in table.items()} for table in self._tables
+        ]
+        self._places: dict[Tensor, list[tuple[dict[str, Any], str]]] = defaultdict(list)
+        for table in self._tables:
+            for leaf, tensor in table.items():
+                self._places[tensor].append((table, leaf))
+
+    @contextmanager
+    def but_for(self, blanks: dict[Tensor, Tensor]) -> Iterator[None]:
+        """Meanwhile the model has ``blanks`` in the place of some tensors, and stand-ins for the others."""
+        self._put(self._on_meta)
+        for tensor, blank in blanks.items():
+            for table, leaf in self._places[tensor]:
+                table[leaf] = blank
+        try:
+            yield
+        finally:
+            self._put(self._real)
+
+    def _put(self, contents: list[dict[str, Any]]) -> None:
+        for table, entries in zip(self._tables, contents, strict=True):
             table.update(entries)
 
 
