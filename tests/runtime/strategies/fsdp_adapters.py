@@ -139,6 +139,24 @@ class Adversarial(Plain):
         return module(batch[0] + slope.squeeze(1))
 
 
+class TorchLayers(Plain):
+    """Layers that keep lists of their weights, derive them or are compiled, in units within units."""
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        layer = nn.TransformerEncoderLayer(WIDTH, 2, 16, batch_first=True)
+        compiled: Any = torch.compile(nn.Linear(WIDTH, WIDTH), backend="aot_eager")
+        normed = nn.utils.parametrizations.weight_norm(nn.Linear(WIDTH, WIDTH))
+        segment = Recomputing(nn.Linear(WIDTH, WIDTH), nn.Tanh(), normed)
+        in_place = nn.Sequential(nn.ReLU(inplace=True), nn.Linear(WIDTH, WIDTH))
+        return nn.Sequential(layer, compiled, segment, in_place, nn.LSTM(WIDTH, CLASSES))
+
+    def fsdp_units(self, model: Any) -> Any:
+        return [*model, model[0].linear1, *model[2]]
+
+    def forward(self, module: nn.Module, batch: Any) -> Any:
+        return module(batch[0].unsqueeze(1))[0].squeeze(1)
+
+
 class OnMeta(Plain):
     hidden, layers = 200, 2
 

@@ -74,8 +74,6 @@ def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) 
     [
         pytest.param(GPT, id="gpt"),
         pytest.param(own("Tangled"), id="tangled"),
-        pytest.param(own("Leaks"), id="leaks"),
-        pytest.param(own("Adversarial"), id="adversarial"),
         pytest.param({"precision": "bf16", "hyperparameters": {"accumulate": 3}}, id="bf16"),
         pytest.param({"precision": "fp16"}, id="fp16"),
         pytest.param({"compression": {"enabled": True, "method": "bf16"}}, id="compressed"),
@@ -87,6 +85,12 @@ def test_it_trains_and_evaluates_as_data_parallel(agent: AgentStub, fields: dict
     assert played.digest == plain.digest
     for name in ("eval_loss", "sample", "weights"):
         assert played.outcome.metrics.get(name) == plain.outcome.metrics.get(name)
+
+
+@pytest.mark.parametrize("name", ["Leaks", "Adversarial", "TorchLayers"])
+def test_a_unit_is_there_for_all_that_it_has_computed(agent: AgentStub, name: str) -> None:
+    fields = own(name, workers=2, steps=3)
+    assert play(agent, job("fsdp", **fields)).digest == play(agent, job(**fields), nodes="a").digest
 
 
 def test_a_model_on_the_meta_device_begins_with_a_file(agent: AgentStub, tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ class Gathering:
 
     def _shipment_of(self, wishes: tuple[int, ...]) -> Shipment:
         known = self._shipments
-        known[wishes] = known.pop(wishes, None) or self._plan(wishes)
+        known[wishes] = known.pop(wishes) if wishes in known else self._plan(wishes)
         if len(known) > MAX_PLANS * len(self._units):
             del known[next(iter(known))]
         return known[wishes]

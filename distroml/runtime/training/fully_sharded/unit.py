@@ -137,7 +137,7 @@ class ModuleUnit(Unit):
         self._memory.free()
         self.calls.clear()
 
-    @torch.compiler.disable
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _forward(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_pinned:
             return self._inner(*args, **kwargs)
