@@ -18,8 +18,6 @@ class Keeping:
         saver: None: this is not a job, and nobody would read a snapshot.
     """
 
-    needs_others_to_save = False
-
     def __init__(self, state: State, saver: Saver | None) -> None:
         self._state, self._saver = state, saver
         self._snapshot: Snapshot | None = None
@@ -47,6 +45,11 @@ class Keeping:
         """Have rank 0 write the file from which the run goes on if no rank survives."""
         if group.rank == 0 and self._saver and self._snapshot:
             self._saver.save(self._snapshot)
+
+    def save_on_leaving(self, group: RankGroup, step: int, *, can_exchange: bool) -> None:
+        """A ``break`` or an error ends this rank's loop after ``step`` whole steps. The others may not come."""
+        if not group.broken:
+            self.save(group)
 
     def hand_over(self, path: Path) -> None:
         """Leave what this rank has to the next process of its worker.

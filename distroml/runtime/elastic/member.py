@@ -10,6 +10,7 @@ undone.
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -88,6 +89,8 @@ class Member:
         self._marks = Marks()
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
+        self._can_exchange = True
+        """False after an error within an exchange, in which the others may still wait."""
         self._pid = os.getpid()
         self._launcher = Worker(address, self._progress) if address else Standalone()
 
@@ -97,6 +100,8 @@ class Member:
         Raises:
             SystemExit: the job is stopped or moved, and the state is saved.
         """
+        # A ``break`` does not close a loop that a variable holds, as a progress bar does.
+        atexit.register(self._save_on_leaving)
         try:
             self._await_generation()
             self._take_options()
@@ -109,16 +114,14 @@ class Member:
         except StateLost as lost:
             self.step = 0
             self._hand_over(str(lost))
-        except GeneratorExit:
-            # A ``break`` or an error. What follows the loop must not go on with a step that does not count.
+        except GeneratorExit:  # a ``break`` or an error
+            self._save_on_leaving()
+            # What follows the loop must not go on with a step that does not count.
             if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
-            # After an error the other ranks would not come.
-            can_save = not self._keeping.needs_others_to_save
-            if can_save and not self.group.broken and self._has_threads():
-                self._keeping.save(self.group)
             raise
         finally:
+            atexit.unregister(self._save_on_leaving)
             self._watch.close()
             self._keeping.close()
             if self._has_threads():
@@ -135,7 +138,14 @@ class Member:
         except CollectiveBroken:
             if not (self.in_step and self._launcher.recovers):
                 raise
+        except BaseException:
+            self._can_exchange = False
+            raise
         self._waited_s += time.monotonic() - began_s
+
+    def _save_on_leaving(self) -> None:
+        if self._has_threads():
+            self._keeping.save_on_leaving(self.group, self.step, can_exchange=self._can_exchange)
 
     def _has_threads(self) -> bool:
         """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""
@@ -151,7 +161,7 @@ class Member:
         if group is None:
             self._hand_over("its rank or the world size changes, which it may have in a variable")
         self._marks, self._timing = Marks(left_at=left_at), None
-        self.group = group
+        self.group, self._can_exchange = group, True
 
     def _take_options(self) -> None:
         state, saver = self._state, self._saver

@@ -22,6 +22,7 @@ FIRST_BYTES = 16 * 1024
 LARGE_BYTES = 32 * 1024
 """For larger objects only the digest is sent, and the content only if ranks differ."""
 _HEADER = struct.Struct(">32sq")
+_LEAVING = "the end of the loop"
 
 
 def gather(group: RankGroup, occasion: str, data: bytes) -> list[bytes]:
@@ -34,11 +35,11 @@ def gather(group: RankGroup, occasion: str, data: bytes) -> list[bytes]:
         CollectiveBroken: a rank is gone.
         DistroMLError: another rank is elsewhere.
     """
-    first = _HEADER.pack(occasion.encode(), len(data)) + data[:FIRST_BYTES]
-    rows = _rows(group, first, _HEADER.size + FIRST_BYTES)
-    occasions, sizes = zip(*map(_HEADER.unpack_from, rows), strict=True)
-    for rank, padded in enumerate(occasions):
-        if (theirs := padded.rstrip(b"\0").decode()) != occasion:
+    occasions = [_LEAVING]
+    while _LEAVING in occasions:  # a rank that has left must have time to report its error
+        occasions, sizes, rows = _begin(group, occasion, data)
+    for rank, theirs in enumerate(occasions):
+        if theirs != occasion:
             raise DistroMLError(
                 f"Rank {group.rank} is at {occasion} while rank {rank} is at {theirs}. All ranks must call backward() "
                 "and run.mean() equally often in a step; put further backward passes under run.no_sync()."
@@ -67,6 +68,26 @@ def compare(group: RankGroup, occasion: str, mine: dict[str, bytes]) -> ByRank:
         else:
             found[name] = [data for _, data in entries]
     return found
+
+
+def all_leave(group: RankGroup) -> bool:
+    """For a rank that leaves its loop within a step: whether all do, as with a ``break``. Those that do not take no notice.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+    """
+    occasions, _, _ = _begin(group, _LEAVING, b"")
+    return set(occasions) == {_LEAVING}
+
+
+def _begin(
+    group: RankGroup, occasion: str, data: bytes
+) -> tuple[list[str], list[int], list[bytes]]:
+    """The first collective: each rank's occasion, the size of its data, and all that it has sent."""
+    first = _HEADER.pack(occasion.encode(), len(data)) + data[:FIRST_BYTES]
+    rows = _rows(group, first, _HEADER.size + FIRST_BYTES)
+    occasions, sizes = zip(*map(_HEADER.unpack_from, rows), strict=True)
+    return [one.rstrip(b"\0").decode() for one in occasions], list(sizes), rows
 
 
 def _rows(group: RankGroup, data: bytes, size_bytes: int) -> list[bytes]:

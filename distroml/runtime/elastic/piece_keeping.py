@@ -7,11 +7,14 @@ The saved file has whole tensors, so any strategy on any number of ranks goes on
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from distroml.runtime.control.console import say
 from distroml.runtime.elastic import snapshot as files
 from distroml.runtime.elastic.keeping import Keeping
+from distroml.runtime.elastic.peers import all_leave
 from distroml.runtime.elastic.pieces import PieceState
 from distroml.runtime.elastic.saving import Saver
 from distroml.runtime.elastic.settlement import (
@@ -28,6 +31,7 @@ from distroml.runtime.elastic.state import State
 from distroml.runtime.layout.pieces import COMMON
 from distroml.runtime.layout.versions import Holding, Move, Version, moves_to, newest_whole
 from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces.transfer import gather_values, send_pieces
 from distroml.runtime.training.pieces.vote import all_will_update
 from distroml.runtime.worker.standings import NO_STATE, Standing, choose_source
@@ -39,8 +43,6 @@ class StateLost(Exception):
 
 class PieceKeeping(Keeping):
     """For ``zero`` and for error feedback, which ``pieces`` tells apart."""
-
-    needs_others_to_save = True
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
         super().__init__(state, saver)
@@ -151,6 +153,31 @@ class PieceKeeping(Keeping):
         if group.rank == 0:
             whole = self._pieces.merge(replace(self._snapshot, pieces=own | arrived))
             self._saver.save(whole, began_s)
+
+    def save_on_leaving(self, group: RankGroup, step: int, *, can_exchange: bool) -> None:
+        if self._saver is None or self._snapshot is None:
+            return
+        file, kept_step = self._saver.path.name, self._snapshot.step
+        if not (can_exchange and self._save_if_all_leave(group)):
+            say(
+                f"distroml: step {step} is not saved to {file}: each rank has only a part of the state, and they did not "
+                "leave the loop together"
+            )
+        elif kept_step < step and group.rank == 0:
+            say(
+                f"distroml: {file} has step {kept_step}, not {step}: that was the last copy of the error feedback "
+                "(compression.copy_every_n_steps)"
+            )
+
+    def _save_if_all_leave(self, group: RankGroup) -> bool:
+        with suppress(CollectiveBroken):
+            if all_leave(group):
+                try:
+                    self.save(group)
+                finally:
+                    group.barrier()  # nobody gives up its pieces before the file has them
+                return True
+        return False
 
 
 def _handover_paths(path: Path) -> tuple[Path, ...]:

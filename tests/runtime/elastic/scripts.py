@@ -182,6 +182,10 @@ def wide(options: str = "{}", manner: str = "") -> Any:
         scheduler.step()
         average.update_parameters(model)
         passing(f"end {step}")
+        if springs(f"break {step}"):
+            break
+        if springs(f"error {step}"):
+            raise ValueError("a bad sample")
     assert all(one.isfinite().all() for one in model.parameters())
     if manner == "count":
         return sum(slots["exp_avg"].numel() for slots in first.state.values())

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from torch import nn
 from distroml import elastic
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.elastic.settlement import SAVED, SCRATCH
+from distroml.runtime.elastic.snapshot import step_in
 from tests.runtime.elastic.conftest import Start, Undisturbed
 from tests.runtime.elastic.ranks import Ranks
 
@@ -88,6 +91,47 @@ def test_the_world_shrinks_and_grows(start: Start, options: str, like: str | Non
 
     digests = played(options)
     assert like is None or digests == played(like)
+
+
+@pytest.mark.parametrize(("options", "like", "saved"), [(ZERO, "{}", 3), (copied(2), POWERSGD, 2)])
+def test_a_break_saves(
+    start: Start, undisturbed: Undisturbed, options: str, like: str, saved: int
+) -> None:
+    job = start(3, "wide", options)
+    for rank in range(3):
+        job.trap(rank, "break 3")
+    job.finish()
+    assert ("has step 2, not 3" in (job.folder / "log").read_text()) == (saved < 3)
+    assert job.finish() == undisturbed(3, "wide", like)
+    assert job.resumed[-1] == (saved, SAVED)
+
+
+def test_an_error_in_one_rank_is_reported_and_costs_no_step(
+    start: Start, undisturbed: Undisturbed
+) -> None:
+    job = start(3, "wide", ZERO)
+    job.trap(1, "error 3")
+    assert job.live_a_generation() == [{}, {"error": "ValueError: a bad sample"}, {}]
+    assert "step 3 is not saved" in (job.folder / "log").read_text()
+    assert job.finish() == undisturbed(3, "wide", "{}")
+    assert (resumed_steps(job), job.started) == ([0, 3], 4)
+
+
+HELD_LOOP = """
+import distroml, torch
+model = torch.nn.Linear(2, 2)
+run = distroml.elastic(model, torch.optim.Adam(model.parameters()), strategy="zero", save_to={path!r})
+progress_bar = run.steps(9)
+for step in progress_bar:
+    if step == 3:
+        break
+"""
+
+
+def test_a_break_saves_although_a_variable_holds_the_loop(tmp_path: Any) -> None:
+    script = HELD_LOOP.format(path=str(tmp_path / "state"))
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=300)
+    assert step_in(tmp_path / "state") == 3
 
 
 def test_a_job_adds_its_options_to_those_of_the_script(
