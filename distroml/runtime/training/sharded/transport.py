@@ -24,6 +24,8 @@ from distroml.runtime.training.sharded.rounds import Delivery as Delivery
 
 HOST_ROUND_BYTES = 4 * 1024 * 1024
 NETWORK_ROUND_BYTES = 8 * 1024 * 1024
+ROUND_BYTES_PER_RANK = 256 * 1024
+"""Among many ranks a round is larger, or its messages would be tiny."""
 HEADER_BYTES = 64
 """Holds the number of the round that is in each of a rank's slots."""
 MAX_PLANS = 4
@@ -80,13 +82,14 @@ class Transport:
 
     def plan(self, deliveries: Iterable[Delivery]) -> Shipment:
         """Work out the rounds of ``deliveries``. May wait for other ranks."""
-        deliveries, rank = list(deliveries), self.group.rank
-        if self._has_slots_of(2 * HOST_ROUND_BYTES):
-            rounds = rounds_of(deliveries, rank, HOST_ROUND_BYTES, shared=True)
-            if not self._has_slots_of(max((one.most_bytes for one in rounds), default=0)):
-                raise self.group.break_off("sharing memory", "a rank could not map more of it")
-            return Shipment(self, rounds)
-        return Shipment(self, rounds_of(deliveries, rank, NETWORK_ROUND_BYTES, shared=False))
+        rank, world_size = self.group.rank, self.group.world_size
+        least_bytes = world_size * ROUND_BYTES_PER_RANK
+        shared = self._has_slots_of(max(HOST_ROUND_BYTES, least_bytes))
+        limit_bytes = max(HOST_ROUND_BYTES if shared else NETWORK_ROUND_BYTES, least_bytes)
+        rounds = rounds_of(deliveries, rank, world_size, limit_bytes, shared=shared)
+        if shared and not self._has_slots_of(max((one.most_bytes for one in rounds), default=0)):
+            raise self.group.break_off("sharing memory", "a rank could not map more of it")
+        return Shipment(self, rounds)
 
     def planned(
         self, make: Callable[[frozenset[str]], Shipment], names: frozenset[str]

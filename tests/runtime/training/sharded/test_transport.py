@@ -34,6 +34,7 @@ def test_each_target_gets_the_sum_in_order(shared: bool, monkeypatch: pytest.Mon
     monkeypatch.setattr(rounds, "BLOCK_BYTES", 512)
     monkeypatch.setattr(transport, "HOST_ROUND_BYTES", 1024)
     monkeypatch.setattr(transport, "NETWORK_ROUND_BYTES", 4096)
+    monkeypatch.setattr(transport, "ROUND_BYTES_PER_RANK", 0)
     if not shared:
         monkeypatch.setattr(shared_memory, "_make", lambda token, size_bytes: None)
 
@@ -56,6 +57,17 @@ def test_each_target_gets_the_sum_in_order(shared: bool, monkeypatch: pytest.Mon
 def test_rounds_stay_small_however_large_the_tensors(shared: bool) -> None:
     ranks, limit_bytes = tuple(range(4)), 2**22
     sums = [Delivery(rank, (8192, 4096), torch.float32, ranks, (rank,)) for rank in ranks]
-    planned = rounds.rounds_of(sums, 1, limit_bytes, shared=shared)
-    assert max(one.most_bytes for one in planned) <= limit_bytes + 3 * rounds.BLOCK_BYTES
+    planned = rounds.rounds_of(sums, 1, len(ranks), limit_bytes, shared=shared)
+    assert max(one.most_bytes for one in planned) <= limit_bytes
     assert sum(one.sent_bytes.total() for one in planned) == 3 * 8192 * 4096 * 4
+
+
+@pytest.mark.parametrize("shared", [True, False])
+@pytest.mark.parametrize("gathers", [True, False])
+def test_many_ranks_all_work_in_each_round(gathers: bool, shared: bool) -> None:
+    ranks, limit_bytes = tuple(range(256)), 2**26
+    ends = [((rank,), ranks) if gathers else (ranks, (rank,)) for rank in ranks]
+    deliveries = [Delivery(None, (256, 1024), torch.float32, *one) for one in ends]
+    for one in rounds.rounds_of(deliveries, 7, len(ranks), limit_bytes, shared=shared):
+        assert min(len(one.sent_bytes), len(one.received_bytes)) > 250
+        assert one.most_bytes <= limit_bytes
