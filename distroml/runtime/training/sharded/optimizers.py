@@ -25,6 +25,8 @@ TRIAL_SIDE = 32
 """Rows and columns of the matrices of a trial."""
 TRIAL_STEPS = 8
 TRIAL_LR = 0.01
+TRIAL_SCALES = (1.0, 1e6)
+"""Of the gradients. An optimizer that clips them shows that only on large ones."""
 
 
 def is_known(optimizer: Optimizer) -> bool:
@@ -77,9 +79,9 @@ def _is_elementwise(optimizer: Optimizer) -> bool:
         raise refusal(optimizer, "it wraps another optimizer, or is no torch.optim.Optimizer")
     first, second = slice(0, TRIAL_SIDE), slice(TRIAL_SIDE, None)
     try:
-        together = _trial(optimizer, [[first, second]])
-        apart = _trial(optimizer, [[first], [second]])
-        joined = _trial(optimizer, [[slice(None)]])
+        together = _trials(optimizer, [[first, second]])
+        apart = _trials(optimizer, [[first], [second]])
+        joined = _trials(optimizer, [[slice(None)]])
     except Exception as error:
         raise refusal(optimizer, f"its step fails on a part of a model ({error})") from error
     if not torch.equal(together, apart) or not together.any():
@@ -89,7 +91,11 @@ def _is_elementwise(optimizer: Optimizer) -> bool:
     return torch.equal(together, joined)
 
 
-def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]]) -> Tensor:
+def _trials(optimizer: Optimizer, ranks: Sequence[Sequence[slice]]) -> Tensor:
+    return torch.cat([_trial(optimizer, ranks, scale) for scale in TRIAL_SCALES]).nan_to_num()
+
+
+def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]], scale: float) -> Tensor:
     """How far one matrix for each parameter group moves if each of ``ranks`` has these rows of it as its parameters."""
     generator = torch.Generator().manual_seed(0)
     shape = (len(optimizer.param_groups), 2 * TRIAL_SIDE, TRIAL_SIDE)
@@ -106,6 +112,7 @@ def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]]) -> Tensor:
     for _ in range(TRIAL_STEPS):
         # With a lasting direction: optimizers that adapt their rate do not respond to noise.
         torch.add(lasting, torch.randn(shape, generator=generator).to(device), out=gradients)
+        gradients.mul_(scale)
         for one in copies:
             one.step()
     return weights - start

@@ -253,14 +253,14 @@ class ShardedStrategy(Strategy, ABC):
 
     def _protect_weights(self) -> None:
         stale = self.pieces.changed if self.keeps_whole_model else self.pieces.cut
-        if self.has_own_step and stale:
+        if stale:  # also in the default step: hooks of the optimizer run in it
             self._guard.protect({name: self.pieces.parameters[name] for name in stale})
 
     def _weights_are_sharded(self, name: str) -> str:
         since = "optimizer.step()" if self.keeps_whole_model else "dist.backward"
         return (
-            f"train_step uses the parameter '{name}' after {since}, when each worker has only a part of its values. "
-            + self.for_whole_weights
+            f"train_step or a hook of the optimizer uses the parameter '{name}' after {since}, when each worker has only a "
+            f"part of its values. {self.for_whole_weights}"
         )
 
 

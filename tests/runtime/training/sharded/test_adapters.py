@@ -172,3 +172,20 @@ def test_a_rank_keeps_its_share_and_buddies_cost_no_bytes(copies: int) -> None:
         kept_bytes = sum(one.untyped_storage().nbytes() for one in slots)
         assert kept_bytes == pytest.approx(2 * model_bytes * copies / 4, rel=0.1)
         assert rank.sent_bytes / STEPS == pytest.approx(1.5 * model_bytes, rel=0.1)
+
+
+def test_a_hook_of_the_optimizer_never_sees_stale_weights() -> None:
+    class Normalized(Wide):
+        def build_optimizer(self, spec: Any, model: nn.Module) -> Any:
+            def normalize(*_: object) -> None:
+                for parameter in model.parameters():
+                    parameter.data.div_(parameter.data.norm())
+
+            optimizer = optim.Adam(model.parameters())
+            optimizer.register_step_post_hook(normalize)
+            return optimizer
+
+    with pytest.raises(DistroMLError, match="gather_after_update: true"):
+        train(Normalized, ranks=1, distributed=zero())
+    gathering = train(Normalized, steps=3, distributed=zero(gather_after_update=True))
+    assert gathering.digest == train(Normalized, ranks=1, steps=3).digest

@@ -53,7 +53,13 @@ def test_a_trial_shows_what_an_optimizer_needs_and_leaves_it_alone(make: Any, wh
     assert optimizer.state_dict() == before
 
 
-@pytest.mark.parametrize("make", [ByModel, Noisy])
+class ClipsRarely(optim.SGD):
+    def step(self, closure: Any = None) -> None:
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1000.0)
+        super().step()
+
+
+@pytest.mark.parametrize("make", [ByModel, Noisy, ClipsRarely])
 def test_an_update_that_a_buddy_could_not_repeat_is_refused(make: Any) -> None:
     with pytest.raises(DistroMLError, match="depends on the others, or on random numbers"):
         needing_whole({"": make(nn.Linear(2, 2).parameters())}, {})
