@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -117,8 +118,54 @@ class OwnLoop(Plain):
         return {"total": dist.all_gather([total])[0][0]}
 
 
+@dataclass
+class Pair:
+    first: Tensor
+    second: Tensor
+
+
+class Fork(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, given: Tensor | Pair) -> Pair:
+        values = self.inner(given.first * given.second.cos() if isinstance(given, Pair) else given)
+        return Pair(values, values)
+
+
+class Forking(Plain):
+    """Its layers return one tensor twice, in a dataclass, and straight from a layer that is in slices."""
+
+    def build_model(self, spec: Any) -> nn.Module:
+        return nn.Sequential(Fork(), Fork())
+
+    def build_holdout(self, spec: Any) -> Any:
+        return self.build_dataset(spec)
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"*.inner": "colwise"}
+
+    def forward(self, module: nn.Module, batch: Any) -> Any:
+        return module(batch[0]).first
+
+
 class Refused(Plain):
     """Does what ``model_options.does`` names."""
+
+    def build_model(self, spec: Any) -> nn.Module:
+        model: Any = super().build_model(spec)
+        model[0].kept = torch.zeros(())
+        model[0].register_forward_hook(lambda layer, _, outputs: setattr(layer, "kept", outputs))
+        if spec.model_options["does"] == "hook":
+            model[0].weight.register_hook(torch.triu)
+        return cast(nn.Module, model)
+
+    def pipeline_layers(self, model: Any) -> list[nn.Module]:
+        return list(model)[:: -1 if self.spec.model_options["does"] == "reverse" else 1]
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"0": "colwise"}
 
     def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
         does, model = self.spec.model_options["does"], state.model
@@ -129,6 +176,8 @@ class Refused(Plain):
             model(batch[0])
         if does == "penalty":
             loss = loss + model[0].weight.square().sum()
+        if does == "auxiliary":
+            loss = loss + model[0].kept.mean()
         if does == "clamp":
             with torch.no_grad():
                 model[3].weight.clamp_(-1, 1)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undisturbed
+from tests.runtime.strategies.harness import ALL, Kill, RankFailed, Resize, job, play, undisturbed
 from tests.runtime.strategies.test_pipeline import ADAPTERS, GPT
 from tests.runtime.worker.agent_stub import AgentStub
 
@@ -54,6 +54,35 @@ def test_tensor_slices_come_back_from_a_checkpoint_shrink_and_grow(agent: AgentS
     played = play(agent, spec, *events, Resize((1, "d", 0), step=10))
     assert played.steps_lost == [1, 0, 0]
     assert played.digest == play(agent, spec, nodes="a").digest
+
+
+def test_slices_that_leave_a_stage_in_a_dataclass(agent: AgentStub) -> None:
+    fields: dict[str, Any] = {"entrypoint": f"{ADAPTERS}:Forking", "steps": 4}
+    spec = job("hybrid", distributed={"mesh": {"pipeline": 2, "tensor": 2}}, **fields)
+    whole = play(agent, job(**fields), nodes="a").outcome
+    assert play(agent, spec).outcome.metrics == pytest.approx(whole.metrics, rel=1e-5)
+
+
+@pytest.mark.parametrize("method", ["bf16", "fp16"])
+def test_compressed_gradients(agent: AgentStub, method: str) -> None:
+    fields: dict[str, Any] = {"distributed": {"mesh": {"shard": 2, "pipeline": 2}}, "steps": 4}
+    spec = job("hybrid", compression=method, **fields)
+    played = play(agent, spec, Kill(1, step=2, replace=False))
+    exact = undisturbed(agent, job("hybrid", **fields))
+    assert exact.digest != played.digest == play(agent, spec, nodes="a").digest
+    assert played.outcome.metrics == pytest.approx(exact.outcome.metrics, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("does", "error"),
+    [("penalty", "0.weight.* is used outside of its layer"), ("hook", "0.weight.* has a hook")],
+)
+def test_what_needs_all_of_a_weight_in_slices_is_refused(
+    agent: AgentStub, does: str, error: str
+) -> None:
+    spec = job("tensor", 2, entrypoint=f"{ADAPTERS}:Refused", model_options={"does": does})
+    with pytest.raises(RankFailed, match=error):
+        play(agent, spec, nodes="a")
 
 
 def test_a_mesh_without_stages_and_slices_is_hsdp(agent: AgentStub) -> None:

@@ -77,7 +77,7 @@ def test_what_layers_change_beside_their_outputs(agent: AgentStub) -> None:
     fields: dict[str, Any] = {"entrypoint": f"{ADAPTERS}:Recalibrating", "steps": 4}
     played = play(agent, job("pipeline", 2, **fields))
     assert played.digest == undisturbed(agent, job(workers=2, **fields)).digest
-    assert agent.log(played.ranks[0]).count("leaves results in BatchNorm1d.kept") == 1
+    assert "Could not check" not in agent.log(played.ranks[0])
 
 
 @pytest.mark.parametrize(
@@ -105,6 +105,8 @@ def test_an_own_train_step_and_evaluate_do_what_they_do_without_stages(agent: Ag
         ("two_backwards", "calls dist.backward several times"),
         ("skip", "only take its step in train_step, after dist.backward"),
         ("penalty", "0.weight.* is used outside of its layer"),
+        ("auxiliary", "a layer has left in .*0.kept"),
+        ("reverse", "do not compute what the model does"),
         ("clamp", "3.weight.* was changed before dist.backward"),
         ("subgroup", "only collectives of all ranks"),
         ("evaluate_a_part", "1.weight.* is used outside of its layer"),

@@ -8,21 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from functools import lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
-from distroml.runtime.control.console import say
 from distroml.runtime.training.mesh.elsewhere import elsewhere, with_classes
 from distroml.runtime.training.mesh.messages import Mailbox
 from distroml.runtime.training.mesh.sliced import gathered
 from distroml.runtime.training.mesh.split_model import SplitModel, Weight
 from distroml.runtime.training.mesh.teams import Team, teams_of
 from distroml.runtime.training.sharded.pieces import Pieces
-from distroml.runtime.training.sharded.transport import MAX_PLANS, Delivery, Shipment, Transport
+from distroml.runtime.training.sharded.transport import Delivery, Shipment, Transport
 from distroml.runtime.training.state.hollow import fill
 from distroml.runtime.training.strategies.strategy import Seat
 
@@ -35,10 +33,8 @@ class LocalStages:
         self.teams = teams_of(split.mesh, seat.shards.owner_of)
         self.mail = Mailbox(seat.group, pieces.device)
         self._pieces, self._layout, self._transport = pieces, seat.layout, transport
-        self._shipment_of = lru_cache(MAX_PLANS)(self._plan)
         self._classes = {one: type(one) for one in pieces.parameters.values()}
         self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
-        self._unchecked = set(range(split.last_stage))
         rank = seat.group.rank
         self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
         self._leaves_at = {
@@ -96,22 +92,14 @@ class LocalStages:
         for weight, leaf in self._leaves.items():
             if weight.tensor_slice is not None:  # train_step may just have frozen its layer
                 leaf.requires_grad_(weight.parameter.requires_grad)
-        outputs = gathered(self.split.stages[stage].forward(*args, **kwargs))
-        if stage in self._unchecked and torch.is_grad_enabled():
-            self._unchecked.remove(stage)
-            if names := self.split.stages[stage].side_results():
-                say(
-                    f"Stage {stage} of the pipeline leaves results in {', '.join(sorted(names))}. Later stages and the loss do not "
-                    "get them. If they need them, as with an auxiliary loss, let the layers return them."
-                )
-        return outputs
+        return gathered(self.split.stages[stage].forward(*args, **kwargs))
 
     # --- weights -----------------------------------------------------------------------------------------------
 
     def gather(self) -> None:
         """Bring the weights up to date with the pieces. All ranks call it together."""
         if changed := self._pieces.changed:
-            self._shipment_of(frozenset(changed)).run(
+            self._transport.planned(self._plan, frozenset(changed)).run(
                 lambda key, _: self._pieces.held[key[1]][key[0].name],
                 lambda key: self._leaves[key[0]].data[key[0].index(key[1])],
             )

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.mesh.sliced import gathered
 from distroml.runtime.training.state.memory_layout import kept_strides, once
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.tensor_bytes import oddity
@@ -85,6 +86,8 @@ def cloned(value: Any) -> Any:
 def flatten(value: Any) -> tuple[Any, dict[str, Tensor]]:
     """The structure of ``value`` as plain data, and its tensors under names that depend on the structure alone.
 
+    Tensors in slices become whole, so all ranks that have slices of them call it together.
+
     Raises:
         DistroMLError: something in it cannot be sent.
     """
@@ -95,16 +98,18 @@ def flatten(value: Any) -> tuple[Any, dict[str, Tensor]]:
 def _structure(value: Any, aside: Aside) -> list[Any]:
     kind, name = type(value), str(len(aside.tensors))
     if isinstance(value, Tensor) and not oddity(value):
-        return ["tensor", aside.put(value, name)]
+        return ["tensor", aside.put(gathered(value), name)]
     if _container(kind.__module__, kind.__qualname__) is kind:
         items = [_structure(item, aside) for item in _items_of(value)]
         return ["container", kind.__module__, kind.__qualname__, items]
     plain = to_plain(value, name, aside)
     if aside.problems or type(from_plain(plain, aside.tensors)) is not kind:
+        is_cache = kind.__module__ == "transformers.cache_utils"
         what = oddity(value) if isinstance(value, Tensor) else f"a {kind.__qualname__}"
         raise DistroMLError(
             f"A batch, or what the model or one of its layers returns, has {what}, which cannot be sent to another worker. Use "
             "dense tensors, arrays, numbers and texts, in tuples, lists, dicts, or dataclasses defined at the top of a module."
+            + (" Or set use_cache=False in the model's config." if is_cache else "")
         )
     return ["plain", plain]
 

@@ -7,7 +7,7 @@ Each rank reads its own logical shards, as under any strategy, and sends them to
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -18,11 +18,12 @@ from torch import Tensor
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.parts import parts_of
-from distroml.runtime.training.dist import Dist, check_loss
+from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device import moved
 from distroml.runtime.training.mesh import calls
 from distroml.runtime.training.mesh.backward import Backward
 from distroml.runtime.training.mesh.buffers import Buffers, merged
+from distroml.runtime.training.mesh.dry_run import check_stages
 from distroml.runtime.training.mesh.local_stages import LocalStages
 from distroml.runtime.training.mesh.packing import cloned, flatten
 from distroml.runtime.training.mesh.schedules import Action, Kind
@@ -34,6 +35,7 @@ from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import seed_part
+from distroml.runtime.training.step_checks import check_loss
 from distroml.runtime.training.step_start import StepStart
 
 
@@ -86,6 +88,7 @@ class Passes:
         dist: Dist,
         local: LocalStages,
         sums: GradientSums,
+        shards: Sequence[LocalBatch],
     ) -> None:
         self._adapter, self._state, self._dist = adapter, state, dist
         self._local, self._sums, self._mail, self._split = local, sums, local.mail, local.split
@@ -96,9 +99,21 @@ class Passes:
         """Buffers, by logical shard and stage."""
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
-        self._epoch = self._batch_samples = 0
+        self._shards = shards
+        self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
 
-    def run(self, shards: Sequence[LocalBatch], *, wants_outputs: bool) -> list[Report]:
+    def check(self) -> None:
+        """A ``dry_run`` with this rank's first micro-batch."""
+        batch, samples = self._parts(self._shards[0])[0]
+        shard = self._dist.shards.mine[0]
+        one = _Pass(self._team_of(shard), 0, shard, 0, samples, ends_shard=False)
+
+        def train_step(backward: Callable[..., None]) -> None:
+            self._train_step(one, cloned(batch), backward)
+
+        check_stages(self._state.model, self._split.stages, train_step, self._dist.device)
+
+    def run(self, *, wants_outputs: bool) -> list[Report]:
         """Add up this rank's gradients, and return the reports on its own micro-batches, in order.
 
         Args:
@@ -107,8 +122,7 @@ class Passes:
         Raises:
             CollectiveBroken: a rank is gone.
         """
-        self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
-        awaited = self._deal(shards, wants_outputs)
+        awaited = self._deal(wants_outputs)
         try:
             for action, turn in self._split.timetable.items():
                 for team in self._local.teams_at(action.stage):
@@ -121,19 +135,22 @@ class Passes:
         self._mail.finish()
         return reports
 
-    def _deal(
-        self, shards: Sequence[LocalBatch], wants_outputs: bool
-    ) -> list[tuple[int, int, int]]:
+    def _team_of(self, shard: int) -> Team:
+        return next(team for team in self._local.teams if shard in team.readers)
+
+    def _parts(self, shard: LocalBatch) -> Sequence[tuple[Any, int]]:
+        return parts_of(shard.batch, shard.samples, self._accumulate, self._dist.least_samples)
+
+    def _deal(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
         """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
         awaited = []
-        for shard, local in zip(self._dist.shards.mine, shards, strict=True):
-            team = next(one for one in self._local.teams if shard in one.readers)
-            parts = parts_of(local.batch, local.samples, self._accumulate, self._dist.least_samples)
+        for shard, local in zip(self._dist.shards.mine, self._shards, strict=True):
+            team, parts = self._team_of(shard), self._parts(local)
             for part in range(self._accumulate):
                 micro_batch = None  # a short batch has fewer parts
                 if part < len(parts):
                     ends_shard = part == len(parts) - 1
-                    is_last = ends_shard and local is shards[-1]
+                    is_last = ends_shard and local is self._shards[-1]
                     micro_batch = MicroBatch(*parts[part], ends_shard, wants_outputs and is_last)
                     awaited.append((shard, part, self._local.reporter(team, self._dist.rank)))
                 self._mail.send(("batch", shard, part), micro_batch, team.ranks)
@@ -171,8 +188,13 @@ class Passes:
         team, stage = one.team, one.stage
         report = self._receive(team, action, stage - 1) if stage else Report()
         changed = self._changed[one.shard, stage]
-        with self._local.computing(team, stage), self._buffers.copied(changed):
-            self._run_train_step(one, micro_batch, report)
+        forward = partial(self._on_call, one, report, micro_batch.wants_outputs)
+        with (
+            self._local.computing(team, stage),
+            self._buffers.copied(changed),
+            calls.forwarding(self._state.model, forward),
+        ):
+            self._train_step(one, micro_batch.batch, partial(self._on_loss, one, report))
         report.buffers = merged(report.buffers, changed)
         reader = team.readers[one.shard]
         if stage < self._split.last_stage:
@@ -180,11 +202,11 @@ class Passes:
         elif self._local.reporter(team, reader) == self._dist.rank:
             self._mail.send(("report", one.shard, one.part), report, [reader])
 
-    def _run_train_step(self, one: _Pass, micro_batch: MicroBatch, report: Report) -> None:
+    def _train_step(self, one: _Pass, batch: Any, backward: Callable[..., None]) -> None:
         state, spec, device = self._state, self._adapter.spec, self._dist.device
         dist: Any = calls.StageDist(
             self._dist,
-            partial(self._on_loss, one, report),
+            backward,
             step=state.step,
             epoch=self._epoch,
             shard=one.shard,
@@ -193,10 +215,9 @@ class Passes:
         )
         self._start.put_back(state)
         seed_part(spec.seed, state.step, one.shard, one.part)
-        forward = partial(self._on_call, one, report, micro_batch.wants_outputs)
         try:
-            with calls.forwarding(state.model, forward), computing_in(spec.precision, device.type):
-                self._adapter.train_step(state, moved(micro_batch.batch, device), dist)
+            with computing_in(spec.precision, device.type):
+                self._adapter.train_step(state, moved(batch, device), dist)
         except calls.StageDone:
             return
         raise calls.needs_one_pass("returned without dist.backward")

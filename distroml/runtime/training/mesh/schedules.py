@@ -9,16 +9,22 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from enum import StrEnum
+from itertools import product
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import torch
 from torch.distributed import pipelining
 
-_SCHEDULES: dict[str, tuple[Any, int]] = {
-    "gpipe": (pipelining.ScheduleGPipe, 1),
-    "1f1b": (pipelining.Schedule1F1B, 1),
-    "interleaved": (pipelining.ScheduleInterleaved1F1B, 2),
-    "zero_bubble": (pipelining.ScheduleInterleavedZeroBubble, 2),
+from distroml.errors import DistroMLError
+from distroml.runtime.training.mesh.backward import check_halves
+
+TESTED_TORCH = "2.13"
+_SCHEDULES = {
+    "gpipe": ("ScheduleGPipe", 1),
+    "1f1b": ("Schedule1F1B", 1),
+    "interleaved": ("ScheduleInterleaved1F1B", 2),
+    "zero_bubble": ("ScheduleInterleavedZeroBubble", 2),
 }
 """Torch's class, and the stages of each position."""
 
@@ -32,6 +38,10 @@ class Kind(StrEnum):
     """The half of a backward pass that the stage before waits for."""
     BACKWARD_WEIGHT = "W"
     """The other half, which fills time that would be idle."""
+
+
+_WHOLE: tuple[Kind, ...] = Kind.FORWARD, Kind.BACKWARD
+_IN_HALVES = Kind.FORWARD, Kind.BACKWARD_INPUT, Kind.BACKWARD_WEIGHT
 
 
 class Action(NamedTuple):
@@ -52,15 +62,37 @@ def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action,
 
     Args:
         micro_batches: a multiple of ``positions``.
+
+    Raises:
+        DistroMLError: this version of torch has changed private parts that the schedule needs.
     """
+    if positions == 1:
+        work = product(range(micro_batches), _WHOLE)
+        return {Action(kind, 0, one): turn for turn, (one, kind) in enumerate(work)}
     stages = stage_count(schedule, positions)
-    waiting = _orders(schedule if positions > 1 else "1f1b", positions, micro_batches)
+    try:
+        turns = _merged(_orders(schedule, positions, micro_batches), stages)
+        kinds = _WHOLE if Action(Kind.BACKWARD, 0, 0) in turns else _IN_HALVES
+        if turns.keys() != set(product(kinds, range(stages), range(micro_batches))):
+            raise ValueError("its table does not have each pass once")
+        if kinds is _IN_HALVES:
+            check_halves()
+    except Exception as error:
+        raise DistroMLError(
+            f"The schedule {schedule} uses private parts of torch.distributed.pipelining, which differ in torch "
+            f"{torch.__version__} ({type(error).__name__}: {error}). Install torch {TESTED_TORCH}, or try another "
+            "distributed.schedule."
+        ) from error
+    return turns
+
+
+def _merged(waiting: list[deque[Action]], stages: int) -> dict[Action, int]:
     turns: dict[Action, int] = {}
     turn = 0
     while any(waiting):
         ready = [order for order in waiting if order and _is_ready(order[0], turns, stages)]
         if not ready:
-            raise RuntimeError(f"the stages of torch's schedule {schedule} wait for each other")
+            raise ValueError("its stages wait for each other")
         turns |= {order.popleft(): turn for order in ready}
         turn += 1
     return turns
@@ -68,7 +100,8 @@ def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action,
 
 def _orders(schedule: str, positions: int, micro_batches: int) -> list[deque[Action]]:
     """The actions of each position, as torch orders them."""
-    torch_class, each = _SCHEDULES[schedule]
+    name, each = _SCHEDULES[schedule]
+    torch_class = getattr(pipelining, name)
     outline = SimpleNamespace(
         num_stages=positions * each, group_size=positions, group_rank=0, submod=None
     )

@@ -19,6 +19,7 @@ from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.mesh import calls
 from distroml.runtime.training.mesh.buffers import Buffers, changes
 from distroml.runtime.training.mesh.local_stages import LocalStages
+from distroml.runtime.training.mesh.packing import flatten, unflatten
 from distroml.runtime.training.mesh.teams import Team
 
 
@@ -115,6 +116,8 @@ class _Server:
             for module, training in zip(self._model.modules(), call.training, strict=True):
                 module.training = bool(training)
             calls.set_random_state(call.random, self._device)
-            call.args, call.kwargs = (self._local.forward(stage, call.args, call.kwargs),), {}
+            outputs = self._local.forward(stage, call.args, call.kwargs)
+            # Slices are joined here, since only one of their ranks may send them on.
+            call.args, call.kwargs = (unflatten(*flatten(outputs)),), {}
         call.random = calls.random_state(self._device)
         call.buffers = changes(self._at_first, buffers)

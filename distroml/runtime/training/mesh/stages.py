@@ -9,7 +9,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter import FrameworkAdapter
@@ -23,17 +23,6 @@ class Stage:
     """The first stage takes the model's arguments, each other one what the stage before it returned."""
     parameters: frozenset[nn.Parameter]
     """Tied ones are in several stages."""
-    layers: tuple[nn.Module, ...]
-
-    def side_results(self) -> set[str]:
-        """The attributes in which a forward pass has left something that gradients could flow through."""
-        return {
-            f"{type(module).__name__}.{name}"
-            for layer in self.layers
-            for module in layer.modules()
-            for name, value in vars(module).items()
-            if isinstance(value, Tensor) and value.grad_fn is not None
-        }
 
 
 def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[Stage]:
@@ -42,8 +31,9 @@ def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[S
     Raises:
         DistroMLError: it cannot be cut so; says what to do.
     """
+    _refuse_extra_state(model)
     if count == 1:
-        return [Stage(model.forward, frozenset(model.parameters()), (model,))]
+        return [Stage(model.forward, frozenset(model.parameters()))]
     layers = _checked(adapter.pipeline_layers(model), model, count)
     sizes = [sum(one.numel() for one in layer.parameters()) for layer in layers]
     groups = [layers[begin:end] for begin, end in pairwise(boundaries(sizes, count))]
@@ -56,7 +46,7 @@ def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[S
             )
     used[-1] |= unused
     return [
-        Stage(partial(_in_turn, group), frozenset(parameters), tuple(group))
+        Stage(partial(_in_turn, group), frozenset(parameters))
         for group, parameters in zip(groups, used, strict=True)
     ]
 
@@ -79,10 +69,15 @@ def boundaries(sizes: Sequence[int], count: int) -> list[int]:
 
 
 def _in_turn(layers: Sequence[nn.Module], /, *args: Any, **kwargs: Any) -> Any:
-    value = layers[0](*args, **kwargs)
-    for layer in layers[1:]:
-        value = layer(value)
-    return value
+    for layer in layers:
+        try:
+            args, kwargs = (layer(*args, **kwargs),), {}
+        except TypeError as error:
+            raise DistroMLError(
+                f"A {type(layer).__name__} of pipeline_layers failed with TypeError: {error}. The first layer gets the model's "
+                "arguments, each other one the one value that the layer before it returned; wrap those that need others."
+            ) from error
+    return args[0]
 
 
 def _checked(given: Any, model: nn.Module, count: int) -> list[nn.Module]:
@@ -106,10 +101,13 @@ def _checked(given: Any, model: nn.Module, count: int) -> list[nn.Module]:
             f"The pipeline has {count} stages and the model only {len(layers)} layers. Use a shorter pipeline or more layers "
             "(pipeline_layers); the schedules interleaved and zero_bubble need two stages for each position."
         )
+    return layers
+
+
+def _refuse_extra_state(model: nn.Module) -> None:
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             raise DistroMLError(
-                f"The module '{name}' has get_extra_state, which only the workers of its stage would keep up to date. Keep that "
-                "state in a buffer, or use a strategy without a pipeline."
+                f"The module '{name}' has get_extra_state, which would depend on which worker computes what. Keep that state "
+                "in a buffer, or use the strategy zero."
             )
-    return layers

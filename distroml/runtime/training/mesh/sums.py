@@ -10,7 +10,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import compress
 
 import torch
@@ -22,7 +21,7 @@ from distroml.runtime.training.mesh.schedules import Action
 from distroml.runtime.training.mesh.split_model import Weight
 from distroml.runtime.training.mesh.teams import Team
 from distroml.runtime.training.sharded.sums import Sums
-from distroml.runtime.training.sharded.transport import MAX_PLANS, Delivery, Shipment
+from distroml.runtime.training.sharded.transport import Delivery, Shipment
 from distroml.spec import JobSpec
 
 
@@ -61,7 +60,6 @@ class GradientSums:
         """Weights whose gradients travel with each micro-batch."""
         self._terms: dict[tuple[int, int], dict[Weight, _Term]] = defaultdict(dict)
         """By team and stage."""
-        self._shipment_of = lru_cache(MAX_PLANS)(self._plan)
         self.waited_s = 0.0
 
     # --- micro-batches -----------------------------------------------------------------------------------------
@@ -126,7 +124,8 @@ class GradientSums:
         began_s = time.monotonic()
         used, sums = self._used(), self._sums
         with sums.counted(used):
-            self._shipment_of(used).run(self._read, lambda key: sums.target((key[1], key[0].name)))
+            shipment = sums.transport.planned(self._plan, used)
+            shipment.run(self._read, lambda key: sums.target((key[1], key[0].name)))
         self._terms.clear()
         self._summed(used)
         self.waited_s += time.monotonic() - began_s + self._local.mail.waited_s

@@ -58,11 +58,14 @@ class TensorAxis:
                 undo.callback(vars(layer).pop, "forward")
                 # torch's transformer layers bypass the forward of inner layers that have no hook.
                 undo.enter_context(layer.register_forward_pre_hook(lambda *_: None))
-            for parameter in self.regions:
-                if parameter.requires_grad:
-                    refuse = partial(_refuse_direct_use, self._names[parameter])
-                    undo.enter_context(parameter.register_hook(refuse))
             yield
+        with torch._C.DisableTorchFunctionSubclass():  # the parameters are guarded
+            hooked = [self._names[one] for one in self.regions if one._backward_hooks]
+        if hooked:
+            raise DistroMLError(
+                f"The parameter '{hooked[0]}' has a hook, but no worker has all of its gradient. Leave its layer out of "
+                "tensor_plan."
+            )
 
 
 @dataclass(frozen=True)
@@ -133,10 +136,3 @@ def _slices(name: str, shape: Sequence[int], dimension: int, degree: int) -> lis
         sizes[dimension] = (t + 1) * length // degree - offsets[dimension]
         regions.append(Region(tuple(shape), tuple(offsets), tuple(sizes)))
     return regions
-
-
-def _refuse_direct_use(name: str, _gradient: Tensor) -> None:
-    raise DistroMLError(
-        f"The model computes with '{name}' without calling its layer, but no rank has all of it. Call the layer, or leave it "
-        "out of tensor_plan."
-    )

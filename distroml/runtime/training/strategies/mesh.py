@@ -39,6 +39,7 @@ class MeshStrategy(ShardedStrategy):
     _local: LocalStages
     _gradients: GradientSums
     _trained: TrainedParameters
+    _is_checked = False
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         self._split = SplitModel(self.adapter, state.model, whole)
@@ -71,8 +72,11 @@ class MeshStrategy(ShardedStrategy):
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
         with self.stepping(state, dist):
             with self._local.guarded():
-                passes = Passes(self.adapter, state, dist, self._local, self._gradients)
-                reports = passes.run(shards, wants_outputs=self.has_own_step)
+                passes = Passes(self.adapter, state, dist, self._local, self._gradients, shards)
+                if self.spec.entrypoint and dist.rank == 0 and not self._is_checked:
+                    passes.check()
+                    self._is_checked = True
+                reports = passes.run(wants_outputs=self.has_own_step)
             update = Update(self.adapter, reports, has_own_step=self.has_own_step)
             return take_step(self.adapter, state, dist, shards, flags, ready, train_step=update)
 

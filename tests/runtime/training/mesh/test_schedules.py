@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from itertools import accumulate, product
+from types import SimpleNamespace
 
 import pytest
+from torch.distributed import pipelining
 
+from distroml.errors import DistroMLError
 from distroml.runtime.training.mesh.schedules import Action, Kind, stage_count, timetable
 from distroml.spec_strategies import SCHEDULES
 
@@ -38,3 +41,21 @@ def test_interleaving_and_halving_leave_less_idle_time() -> None:
         return len(turns) / 4 / (max(turns.values()) + 1)
 
     assert 8 / 11 == busy_share("1f1b") < busy_share("interleaved") < busy_share("zero_bubble")
+
+
+@pytest.mark.parametrize(
+    ("name", "changed"),
+    [
+        ("ScheduleInterleavedZeroBubble", lambda *_: SimpleNamespace()),
+        ("ScheduleInterleavedZeroBubble", lambda *_: SimpleNamespace(pipeline_order=[[], []])),
+        ("_backward.stage_backward_input", lambda: None),
+        ("_backward.stage_backward_weight", lambda *_: None),
+    ],
+)
+def test_a_torch_whose_private_parts_differ(
+    monkeypatch: pytest.MonkeyPatch, name: str, changed: object
+) -> None:
+    monkeypatch.setattr(f"{pipelining.__name__}.{name}", changed)
+    with pytest.raises(DistroMLError, match=r"zero_bubble uses private parts .* Install torch"):
+        timetable("zero_bubble", 2, 2)
+    assert timetable("1f1b", 2, 2)

@@ -59,3 +59,19 @@ def test_a_layer_that_was_forgotten() -> None:
 
     with pytest.raises(DistroMLError, match=r"No layer .* has the parameter '2.weight'"):
         stages_of(Adapter(), nn.Sequential(*(nn.Linear(2, 2) for _ in range(3))), 2)
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_extra_state_is_refused_with_slices_as_with_stages(stages: int) -> None:
+    class Counting(nn.Identity):
+        def get_extra_state(self) -> int:
+            return 0
+
+    with pytest.raises(DistroMLError, match="'1' has get_extra_state"):
+        stages_of(FrameworkAdapter(), nn.Sequential(nn.Linear(2, 2), Counting()), stages)
+
+
+def test_a_layer_that_does_not_take_the_arguments_of_the_model() -> None:
+    first, _ = stages_of(FrameworkAdapter(), nn.Sequential(nn.Embedding(2, 2), nn.Linear(2, 2)), 2)
+    with pytest.raises(DistroMLError, match=r"Embedding of pipeline_layers .*'input_ids'"):
+        first.forward(input_ids=None)

@@ -131,15 +131,6 @@ def test_a_function_that_would_lose_the_gradients_of_slices_is_refused() -> None
         in_slices(Planned(GATED), Gated(Doubled.apply), TOKENS, [0, 0])
 
 
-def test_a_weight_that_is_cut_cannot_be_used_without_its_layer() -> None:
-    class Direct(Gated):
-        def forward(self, tokens: Tensor) -> Any:
-            return super().forward(tokens) @ self.table.weight.T
-
-    with pytest.raises(DistroMLError, match=r"'table\.weight' without calling its layer"):
-        in_slices(Planned(GATED), Direct(torch.tanh), TOKENS, [0, 0])
-
-
 def test_a_token_outside_of_all_slices_is_an_error() -> None:
     with pytest.raises(IndexError, match="11 rows"):
         in_slices(Planned(GATED), Gated(torch.tanh), TOKENS + 1, [0, 0])
