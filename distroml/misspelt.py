@@ -19,8 +19,18 @@ _LIKENESS = 0.75
 """Minimum similarity, out of 1. Words that only share an ending, such as precision and compression,
 score less."""
 _LIKENESS_ELSEWHERE = 0.8
-_ALSO_CALLED = {"learningrate": "lr", "maxsteps": "steps", "batch": "batchsize"}
-"""What other programs call a field, in one word."""
+_ALSO_CALLED = {
+    "learningrate": "lr",
+    "maxsteps": "steps",
+    "batch": "batchsize",
+    "microbatches": "accumulate",
+    "stage": "zerostage",
+    "stages": "pipeline",
+    "ddp": "dataparallel",
+    "zero3": "fsdp",
+    "fullyshard": "fsdp",
+}
+"""What other programs call a field or a choice, in one word."""
 _UNKNOWN = re.compile(r"unknown field `(.*?)`", re.DOTALL)
 
 
@@ -34,14 +44,14 @@ def meant(name: str, known: Iterable[str]) -> str:
     """`` (perhaps max_restarts was meant)``; nothing where nothing comes close.
 
     Args:
-        known: names or dotted paths. The first wins a tie; among inexact matches, siblings of
-            ``name`` are preferred.
+        known: names or dotted paths. The outermost wins a tie, then the first; among inexact matches,
+            siblings of ``name`` are preferred.
     """
     parent, _, leaf = name.rpartition(".")
     leaf = _ALSO_CALLED.get(_plain(leaf), _plain(leaf))
     beside: dict[str, str] = {}
     anywhere: dict[str, str] = {}
-    for path in known:
+    for path in sorted(known, key=lambda path: path.count(".")):
         above, _, last = path.rpartition(".")
         anywhere.setdefault(_plain(last), path)
         if above == parent:

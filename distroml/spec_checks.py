@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from distroml.errors import InvalidSpec, NotBuilt
-from distroml.misspelt import field_types
+from distroml.misspelt import MAX_SHOWN, field_types, meant
 from distroml.spec_scripts import check_script
 from distroml.spec_strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
 from distroml.store_urls import parse_store
@@ -241,7 +241,8 @@ def _check_choice(
             f"{path} '{value}' is not available in this version; use: {allowed}.", field=path
         )
     raise InvalidSpec(
-        f"{path} must be one of: {allowed}; not '{value}'.{lookalike(value)}", field=path
+        f"{path} must be one of: {allowed}; not '{value}'{meant(value[:MAX_SHOWN], available)}.{lookalike(value)}",
+        field=path,
     )
 
 

@@ -51,8 +51,10 @@ def wrong_field(error: msgspec.ValidationError, document: Any, kind: type[Struct
                 f"Write {name!r} inside {parent!r}; {field!r} is no name of a field.", field=field
             )
         perhaps = meant(field, field_paths(kind))
+        others = "" if perhaps else _fields_of(field.rpartition(".")[0], kind)
         return InvalidSpec(
-            f"A job specification has no field {field!r}{perhaps}.{lookalike(unknown)}", field=field
+            f"A job specification has no field {field!r}{perhaps}.{lookalike(unknown)}{others}",
+            field=field,
         )
     place = f"{field}: " if field else ""
     if "matching regex" in text:
@@ -63,7 +65,21 @@ def wrong_field(error: msgspec.ValidationError, document: Any, kind: type[Struct
         shown = "; leave it out for its default"
         if "Expected `object`" in text:
             shown += "; if it has fields, write them inside it (in YAML, indented)"
-    return InvalidSpec(f"{place}{text}{shown}.{lookalike(str(value))}", field=field)
+    hint = "" if "got `null`" in text else _hint(field, value, kind)
+    return InvalidSpec(f"{place}{text}{shown}.{hint}", field=field)
+
+
+def _hint(field: str | None, value: object, kind: type[Struct]) -> str:
+    if (field, value) == ("distributed.zero_stage", 3):
+        return " Stage 3 is the strategy 'fsdp'."
+    return lookalike(str(value)) + _fields_of(field, kind)
+
+
+def _fields_of(parent: str | None, kind: type[Struct]) -> str:
+    """A sentence that lists them; nothing for the whole specification, which has too many."""
+    paths = (path.rpartition(".") for path in field_paths(kind))
+    names = [name for above, _, name in paths if parent and above == parent]
+    return f" The fields of {parent} are: {', '.join(names)}." if names else ""
 
 
 def plain_document(body: bytes) -> Any:
