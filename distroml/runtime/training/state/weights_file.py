@@ -21,6 +21,7 @@ from numpy._core.multiarray import scalar as np_scalar
 from torch import Tensor, nn
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.checkpoint.manifest import OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX
 from distroml.runtime.training.state.hollow import is_hollow
 
 FIELD = "init_from.file"
@@ -91,7 +92,7 @@ def read_file(path: Path) -> Any:
             path = next((path / one for one in IN_FOLDER if (path / one).exists()), path)
         if not path.exists():
             raise _refused(
-                path, "does not exist on this node; each node that may run rank 0 needs it"
+                path, "does not exist on this node; each node that may run a worker needs it"
             )
         if not path.is_file():
             raise _refused(path, f"is neither a file nor a folder with {' or '.join(IN_FOLDER)}")
@@ -152,9 +153,10 @@ def _unwrapped(saved: Any, path: Path) -> dict[str, Any]:
 
 
 def _renamed(weights: dict[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """``weights`` under the names that the model knows best, without an optimizer's."""
-    if not any(name.startswith("optimizer.") for name in own):
-        weights = {name: one for name, one in weights.items() if not name.startswith("optimizer.")}
+    """``weights`` under the names that the model knows best, without what ``export --all`` adds."""
+    for prefix in (OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX):
+        if not any(name.startswith(prefix) for name in own):
+            weights = {name: one for name, one in weights.items() if not name.startswith(prefix)}
     return max(_namings(weights), key=lambda named: len(named.keys() & own.keys()))
 
 

@@ -55,6 +55,9 @@ WRAPPINGS: dict[str, Callable[[dict[str, Any]], Any]] = {
         "best": np.float64(0.5),
         "epoch": np.int64(3),
     },
+    "export --all": lambda state: (
+        state | dict.fromkeys(("optimizer.w.step", "strategy.error.0.w"), torch.ones(1))
+    ),
     "half": lambda state: {
         name: one.half() if one.is_floating_point() else one for name, one in state.items()
     },
