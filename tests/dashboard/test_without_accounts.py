@@ -85,6 +85,7 @@ async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab
     node.run(job_id)
     node.history.add(job_id, *(metric(step, generation=2, loss=math.nan) for step in range(31, 41)))
     await tab.shows("Recovered as generation 2")
+    await expect(tab.page.get_by_text("from scratch")).to_have_count(0)  # only its reason knows
     await expect(tab.page.get_by_role("img", name="1 to 40: first 1.8, newest NaN")).to_be_visible()
     await tab.screenshot("job")
 
@@ -98,7 +99,7 @@ async def test_a_sharded_job_shows_who_holds_its_pieces(api: Api, tab: Tab) -> N
     job_id = api.node.submit(resources={"workers": 2}, distributed={"strategy": "fsdp"})
     api.node.run(job_id)
     await follow(tab, api.base, job_id)
-    await tab.shows("strategy fsdp")
+    await tab.shows("strategy fsdp · 2 shards")
     await tab.shows("all copies on node a")
     await expect(tab.rows("Workers", "0, 1")).to_have_count(2)
 

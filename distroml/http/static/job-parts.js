@@ -31,9 +31,11 @@ export function heading(job, buttons) {
   );
 }
 
+const ALONG_AXIS = { replica: "replicas", shard: "shards", pipeline: "stages", tensor: "slices" };
+
 function strategy(layout) {
-  const parts = { strategy: layout.strategy, ...layout.mesh, compression: layout.compression };
-  return joined(...Object.entries(parts).flatMap(([name, value]) => (value ? [`${name} ${value}`] : [])));
+  const mesh = Object.entries(layout.mesh).map(([axis, size]) => `${size} ${ALONG_AXIS[axis]}`);
+  return joined(`strategy ${layout.strategy}`, ...mesh, layout.compression && `compression ${layout.compression}`);
 }
 
 const isEndless = (job) => Boolean(job.spec.script) && !job.total_steps;
@@ -172,12 +174,10 @@ function incidentEvents(incident) {
 
 function lifeEvents(job) {
   const generation = job.current_generation;
-  const source = (step) => (step === null ? "from scratch" : `from the checkpoint of step ${count(step)}`);
   return [
     generation && {
       at: generation.formed_at,
       text: capital(generation.reason || `generation ${generation.number} formed`),
-      more: !job.spec.script && source(generation.checkpoint_step),
     },
     job.status === "PAUSED" && { at: job.changed_at, tone: TONE.PAUSED, text: "Paused" },
     { at: job.started_at, text: "Started" },
