@@ -37,7 +37,6 @@ from distroml.runtime.training.state.precision import LossScale, at_full_precisi
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.statistics import RunningStatistics
-from distroml.runtime.training.step_checks import check_loss as check_loss
 from distroml.runtime.training.step_notes import BUSY as BUSY
 from distroml.runtime.training.step_notes import ShardNote, StepTotals
 from distroml.runtime.training.step_rules import GradientExchange, StepRules
@@ -183,7 +182,7 @@ class Dist(Exchanges):
             StepWithdrawn: the run was over before this step.
             DistroMLError: it is called more than once in a step where that is not supported.
         """
-        check_loss(loss)
+        step_checks.check_loss(loss)
         step = self._step()
         step.calls += 1
         step.flags |= CALLED
