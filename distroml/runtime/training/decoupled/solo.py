@@ -98,7 +98,7 @@ class SoloDist(Dist):
             strategy=rules,
         )
         self._may_shrink = False  # on fewer ranks, too, each shard has a whole step of its own
-        self._world = world
+        self._of_all = world
         self.options_digest = 0
         """Of the optimizers' options when the last step began."""
 
@@ -109,10 +109,10 @@ class SoloDist(Dist):
         super().begin_part(state, place, samples, part, parts)
         self.shard = shard
         # An adapter may have kept the dist of set_up, or a group of it.
-        self._world.before_exchange = lambda: self._may_exchange("group")
+        self._of_all.before_exchange = lambda: self._may_exchange("group")
 
     def end_step(self, state: TrainState) -> StepTotals:
-        step, self._world.before_exchange = self._step(), None
+        step, self._of_all.before_exchange = self._step(), None
         self.options_digest = step.start.options_digest
         if not step.shards[0].samples:
             self._statistics.restore()
