@@ -182,7 +182,7 @@ class Transport:
         views = self._views[this][0]
         if this.most_bytes:
             self._pack(this, views, read)
-            self.group.on(self._device).all_to_all(incoming, outgoing, received, sent)
+            self.group.on(self._device).duplex.all_to_all(incoming, outgoing, received, sent)
         return views
 
     def _pack(self, this: Round, views: _Views, read: Read) -> None:
