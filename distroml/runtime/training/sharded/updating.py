@@ -178,7 +178,9 @@ class ShardedOptimizer:
         return (args[:1], {"closure": lambda: loss}) if closure else None
 
     def _put_parts_into(self, group: dict[str, Any]) -> dict[str, Any]:
-        displaced = {key: group[key] for key in ("params", "param_names") if key in group}
+        displaced: dict[str, Any] = {
+            key: group[key] for key in ("params", "param_names") if key in group
+        }
         parts = [self._with_gradients(parameter) for parameter in group["params"]]
         group["params"] = [one for some in parts for one in some]
         if "param_names" in group:
