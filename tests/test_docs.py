@@ -49,7 +49,9 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 
 def test_every_page_is_in_the_readme_or_in_an_overview() -> None:
-    overviews = [ROOT / "docs" / f"{name}.md" for name in ("architecture", "deploy", "scripts")]
+    overviews = [
+        ROOT / "docs" / f"{name}.md" for name in ("architecture", "deploy", "scripts", "strategies")
+    ]
     linked = {
         (document.parent / target).resolve()
         for document in (ROOT / "README.md", *overviews)
@@ -78,7 +80,7 @@ def test_the_overview_of_the_architecture_has_every_folder_and_no_other() -> Non
 
 def test_flags_of_the_node_named_in_the_readme_exist() -> None:
     known = {word.strip("[],()") for word in build_parser().format_help().split()}
-    of_submit = {"--code", "--follow", "--lr", "--workers"}
+    of_submit = {"--code", "--follow", "--lr", "--set", "--workers"}
     of_teams = {"--ca-file", "--expires", "--project", "--storage"}
     for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_submit - of_teams:
         assert flag in known, flag

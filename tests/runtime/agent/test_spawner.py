@@ -59,8 +59,11 @@ async def adopt(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("level", [3, 4])
-async def test_fields_that_are_for_nodes_are_kept_from_an_older_forkserver(adopt, tmp_path, level):
-    assert levels.NEWEST == 5, "raise WORKER_LEVEL if workers act on a field of the new level"
+async def test_fields_that_are_for_nodes_are_kept_from_an_older_forkserver(
+    adopt, tmp_path, monkeypatch, level
+):
+    assert levels.NEWEST == 6, "raise WORKER_LEVEL if workers act on a field of the new level"
+    monkeypatch.setattr("distroml.runtime.agent.spawner.WORKER_LEVEL", 4)  # level 5 is for nodes
     ears, pids = await adopt(OF_A_LEVEL.format(level=level))
     await ears.until("ready")
     spec = JobSpec(project="vision", notes="first try")

@@ -26,13 +26,18 @@ from distroml.spec import JobSpec
 RECORD = Path(__file__).parent / "protocol.json"
 _PACKAGE = Path(messages.__file__).parents[1]
 BETWEEN_RANKS = (
+    "layout/placement.py",
+    "layout/versions.py",
     "training/gradients/host_sum.py",
     "training/gradients/layout.py",
     "training/group/host_line.py",
+    "training/pieces/state_transfer.py",
+    "training/pieces/transfer.py",
+    "training/sharded/transport.py",
     "training/step_notes.py",
+    "worker/piece_settlement.py",
     "worker/settlement.py",
     "worker/standings.py",
-    "training/pieces/state_transfer.py",
 )
 _LAYOUT = {
     tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENCODING,
