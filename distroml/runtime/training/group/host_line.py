@@ -45,6 +45,10 @@ class HostLine:
         """The one line of a group."""
         return _lines.get(group) or _lines.setdefault(group, cls(group))
 
+    def open_early(self) -> None:
+        """With the next exchange; for a strategy whose first step has more of them than opening takes."""
+        self._calls = max(self._calls, OPEN_AFTER - 1)
+
     def barrier(self) -> None:
         if (pipes := self._opened()) is None:
             self._group.barrier()

@@ -23,6 +23,7 @@ from distroml.runtime.training.fully_sharded.gathering import Gathering
 from distroml.runtime.training.fully_sharded.unit import ModuleUnit, Unit
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.sharded.cutting import Cut, balanced
@@ -64,6 +65,7 @@ class Fsdp(ShardedStrategy):
 
     def join(self, seat: Seat) -> None:
         super().join(seat)
+        HostLine.of(seat.group).open_early()
         self._gathering = Gathering(list(self._names.values()), self.sums, seat.shards)
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
