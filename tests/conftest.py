@@ -20,6 +20,8 @@ for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP", "PROJECT"):
 LONG = (
     "scripts",
     "integration/test_deaths.py",
+    "integration/test_strategies.py",
+    "runtime/strategies",
     "runtime/worker",
     "integration",
     "runtime/isolation",

@@ -48,20 +48,20 @@ class SliceGroup:
 
     def spread(self, whole: Tensor) -> Sequence[Tensor]:
         """An input of all slices, once for each of this rank's."""
-        return _Paired.apply(self._repeat, self._add, whole)  # type: ignore[no-any-return]
+        return _Paired.apply(self._repeat, self._add, whole)
 
     def add(self, parts: Sequence[Tensor]) -> Tensor:
         """The sum over all slices, of which ``parts`` are this rank's."""
-        return _Paired.apply(self._add, self._repeat, *parts)[0]  # type: ignore[no-any-return]
+        return _Paired.apply(self._add, self._repeat, *parts)[0]
 
     def split(self, whole: Tensor, widths: Sequence[int]) -> Sequence[Tensor]:
         """This rank's slices of the last dimension."""
-        return _Paired.apply(*self._split_and_join(widths), whole)  # type: ignore[no-any-return]
+        return _Paired.apply(*self._split_and_join(widths), whole)
 
     def join(self, parts: Sequence[Tensor], widths: Sequence[int]) -> Tensor:
         """All slices side by side, of which ``parts`` are this rank's."""
         split, join = self._split_and_join(widths)
-        return _Paired.apply(join, split, *parts)[0]  # type: ignore[no-any-return]
+        return _Paired.apply(join, split, *parts)[0]
 
     def _repeat(self, whole: Tensor) -> list[Tensor]:
         return [whole.detach() for _ in self.mine]
@@ -108,7 +108,7 @@ class _Paired(Function):
         return tuple(there(*tensors))
 
     @staticmethod
-    @once_differentiable
+    @once_differentiable  # type: ignore[untyped-decorator]
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         return None, None, *context.back(*gradients)
 
@@ -158,11 +158,11 @@ class Sliced(Tensor):
         if function in ELEMENTWISE and not kwargs.get("inplace") and "out" not in kwargs:
             tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, Tensor)]
             if all(is_in_slices(one, getattr(tensors[0], "widths", ())) for one in tensors):
-                return tensors[0]._each(function, args, kwargs)  # type: ignore[attr-defined]
+                return tensors[0]._each(function, args, kwargs)
         return function(*gathered(args), **gathered(kwargs))
 
     @classmethod
-    def __torch_dispatch__(cls, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(cls, *args: Any, **kwargs: Any) -> Any:
         _refuse_bypass()
 
     def _each(self, function: Any, args: Any, kwargs: Any) -> Sliced:
