@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -26,6 +27,8 @@ HOST_ROUND_BYTES = 4 * 1024 * 1024
 NETWORK_ROUND_BYTES = 8 * 1024 * 1024
 ROUND_BYTES_PER_RANK = 256 * 1024
 """Among many ranks a round is larger, or its messages would be tiny."""
+OWN_MESSAGE_BYTES = 256 * 1024
+"""From this size on, a message of its own costs a block less than a copy into a larger one."""
 HEADER_BYTES = 64
 """Holds the number of the round that is in each of a rank's slots."""
 MAX_PLANS = 4
@@ -64,6 +67,9 @@ class _Views:
             [_within(incoming, place, block) if place else None for place in places]
             for block, places in this.receives
         ]
+        self.sent: dict[Place, Tensor] = {}
+        self.received: dict[Place, Tensor] = {}
+        """The same memory as messages, for the network."""
 
 
 class Transport:
@@ -176,14 +182,32 @@ class Transport:
         outgoing, incoming = self._scratch[: sum(sizes)].split(sizes)
         if this not in self._views:
             to_each = dict(enumerate(outgoing.split(sent)))
-            self._views[this] = {
-                0: _Views(this, to_each, dict(enumerate(incoming.split(received))))
-            }
+            from_each = dict(enumerate(incoming.split(received)))
+            made = _Views(this, to_each, from_each)
+            made.sent = _messages(to_each, [(block, at) for block, _, at in this.sends])
+            made.received = _messages(
+                from_each, [(block, at) for block, places in this.receives for at in places if at]
+            )
+            self._views[this] = {0: made}
         views = self._views[this][0]
         if this.most_bytes:
-            self._pack(this, views, read)
-            self.group.on(self._device).duplex.all_to_all(incoming, outgoing, received, sent)
+            self._send(this, views, read)
         return views
+
+    def _send(self, this: Round, views: _Views, read: Read) -> None:
+        """Large terms leave from where they are. None arrives in its target: a broken exchange may write on for a while."""
+        sent = dict(views.sent)
+        for (block, term, place), view in zip(this.sends, views.outgoing, strict=True):
+            own = self._own_term(block, term, read)
+            is_ready = own.is_contiguous() and (own.dtype, own.device) == (view.dtype, view.device)
+            if is_ready and block.size_bytes >= OWN_MESSAGE_BYTES:
+                sent[place] = own.resolve_conj()
+            else:
+                view.copy_(own)
+        self.group.on(self._device).duplex.transfer(
+            [(values, place.rank) for place, values in sent.items()],
+            [(values, place.rank) for place, values in views.received.items()],
+        )
 
     def _pack(self, this: Round, views: _Views, read: Read) -> None:
         for (block, term, _), view in zip(this.sends, views.outgoing, strict=True):
@@ -194,6 +218,21 @@ class Transport:
         if values is None:
             return torch.zeros(block.shape, dtype=block.delivery.dtype, device=self._device)
         return block.of(values)
+
+
+def _messages(
+    memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, Place]]
+) -> dict[Place, Tensor]:
+    """Each rank's memory, cut around its large blocks. Sender and receiver make the same cuts."""
+    cuts = {rank: {0, len(one)} for rank, one in memory.items()}
+    for block, (rank, offset_bytes) in placed:
+        if block.size_bytes >= OWN_MESSAGE_BYTES:
+            cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
+    return {
+        Place(rank, begin): memory[rank][begin:end]
+        for rank, offsets in cuts.items()
+        for begin, end in pairwise(sorted(offsets))
+    }
 
 
 def _within(memory: Mapping[int, Tensor], place: Place, block: Block) -> Tensor:

@@ -29,8 +29,11 @@ def term_of(key: int, term: int) -> Tensor:
     )
 
 
-@pytest.mark.parametrize("shared", [True, False])
-def test_each_target_gets_the_sum_in_order(shared: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("shared", "own_bytes"), [(True, 2**20), (False, 2**20), (False, 300)])
+def test_each_target_gets_the_sum_in_order(
+    shared: bool, own_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "OWN_MESSAGE_BYTES", own_bytes)
     monkeypatch.setattr(rounds, "BLOCK_BYTES", 512)
     monkeypatch.setattr(transport, "HOST_ROUND_BYTES", 1024)
     monkeypatch.setattr(transport, "NETWORK_ROUND_BYTES", 4096)
