@@ -514,10 +514,14 @@ async def test_sigkill_of_all_nodes_at_once_loses_nothing_acknowledged(tmp_path:
     await until(lambda: "last" in leader.acked, "the cluster commits again", 20)
 
     def complete(victim: Victim) -> bool:
-        victim.say("dump")
-        return victim.dumped is not None and "last" in victim.dumped
+        # One request at a time: a backlog of them would keep the node from catching up.
+        if victim.dumped is not None and "last" not in victim.dumped:
+            victim.dumped = None
+            victim.say("dump")
+        return victim.dumped is not None
 
     for victim in victims:
+        victim.say("dump")
         await until(lambda v=victim: complete(v), f"node {victim.name} caught up", 20)
     for victim in victims:
         assert victim.dumped is not None
