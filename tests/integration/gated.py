@@ -21,11 +21,11 @@ class Gated(BuiltinAdapter):
         super().set_up(dist)
         group, gate = dist.group, Path(os.environ["GATE"])
 
-        def gated(stepping: Dist, state: Any, *arguments: Any, **options: Any) -> None:
+        def gated(stepping: Dist, state: Any, *arguments: Any, **options: Any) -> Any:
             while state.step >= int(gate.read_text() or 0):  # empty while it is written
                 group.check()
                 time.sleep(LOOK_S)
-            _begin_step(stepping, state, *arguments, **options)
+            return _begin_step(stepping, state, *arguments, **options)
 
         # On the class, since some strategies take their steps with a ``Dist`` of their own.
         Dist.begin_step = gated  # type: ignore[assignment, method-assign]
