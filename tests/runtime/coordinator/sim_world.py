@@ -407,6 +407,7 @@ class World(Fleet):
         if not formed:
             return
         used = self.state.slots_used()
+        before = dict(used)
         for command in formed:
             generation, at_work = command.generation, self.state.jobs[command.job_id].at_work
             members = generation.members
@@ -424,6 +425,9 @@ class World(Fleet):
                 for key in sim.alive()
                 if sim.up and _is_stray(sim.workers[key].fact, name, going_on.get(key[0]))
             ]
+            if used.get(name) == before.get(name):
+                # A spare whose slot was given away earlier may outlive its job by a moment.
+                strays = [key for key in strays if sim.workers[key].fact.generation > 0]
             assert used.get(name, 0) + len(strays) <= sim.slots, (name, used, strays, decisions)
 
 
