@@ -145,7 +145,7 @@ $(STAMP): pyproject.toml constraints.txt
 	    exit 1; }; }
 	@echo "Installing the pinned packages into $(VENV) (torch is the large one) ..."
 	@$(INSTALL) torch==2.13.0
-	@$(INSTALL) -e '.[digits,dev]'
+	@$(INSTALL) -e '.[data,digits,dev]'
 	@touch $@
 
 # Only tests need these, so the demo does not wait for them.

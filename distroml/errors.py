@@ -11,6 +11,8 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── InvalidTree       422  a list of files has a path, a link or a size that cannot be taken
     │   ├── CodeMissing       422  the cluster does not have the code that a job names: send it
     │   └── NotBuilt          422  understood, but this version cannot do it
+    ├── InvalidDataset        422  the files of a dataset cannot be listed, or read as their format
+    │   └── DatasetChanged    422  one was replaced or removed after the dataset was registered
     ├── KeyReused             422  an Idempotency-Key came back with another body
     ├── Unauthorized          401  no valid credentials
     ├── PermissionDenied      403  the caller's role does not allow it
@@ -29,6 +31,7 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── FilesLost         500  no good copy is left of code, or of what a script wrote
     │   ├── FilesAway         503  one may be on nodes that cannot be reached now
     │   └── CheckpointAway    503  its files may be on nodes that cannot be reached now
+    ├── DataAway              503  the store of a dataset cannot be reached now
     └── (DistroMLError)       500  a defect of ours
 """
 
@@ -103,6 +106,18 @@ class NotBuilt(InvalidSpec):
     """A feature that is understood but that this version does not have."""
 
     slug, title = "not-built", "Not available in this version"
+
+
+class InvalidDataset(DistroMLError):
+    """The files of a dataset cannot be listed, or read as their format."""
+
+    slug, title, status, exit_code = "invalid-dataset", "Invalid dataset", 422, 2
+
+
+class DatasetChanged(InvalidDataset):
+    """A file was replaced or removed after its dataset was registered."""
+
+    slug, title = "dataset-changed", "Dataset changed"
 
 
 class KeyReused(DistroMLError):
@@ -211,6 +226,12 @@ class FilesAway(StoreError):
     """No reachable node has a job's code or one of its files, but an unreachable one may."""
 
     slug, title, status = "files-away", "Files not reachable", 503
+
+
+class DataAway(DistroMLError):
+    """The store of a dataset cannot be reached now; a retry is safe."""
+
+    slug, title, status, exit_code = "data-away", "Data not reachable", 503, 74
 
 
 def all_kinds(kind: type[DistroMLError] = DistroMLError) -> Iterator[type[DistroMLError]]:

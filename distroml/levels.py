@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 6
+NEWEST: Final = 7
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -37,6 +37,7 @@ BROUGHT: Final[dict[int, str]] = {
     4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
     5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
     6: "strategies other than data_parallel, and compression of gradients",
+    7: "registered datasets, and logical shards that stay with their ranks",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -152,6 +153,8 @@ FIELDS: Final[dict[str, int]] = {
     "Compression.rank": 6,
     "Compression.ratio": 6,
     "Compression.copy_every_n_steps": 6,
+    "Generation.owners": 7,
+    "Job.datasets": 7,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

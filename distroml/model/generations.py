@@ -38,6 +38,8 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """``checkpoint_step`` is that of the job's ``initial`` one, which is another job's."""
     vacated: bool = False
     """Its ranks are to save a checkpoint at a step boundary and end, since they have to leave their slots."""
+    owners: tuple[int, ...] = ()
+    """The rank that computes each logical shard; empty: they are dealt out in order."""
 
     @property
     def places(self) -> tuple[Member, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from distroml.datasets import PinnedDataset
 from distroml.labels import Labels
 from distroml.model.generations import Generation
 from distroml.model.incidents import Culprit, Incident
@@ -129,6 +130,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """The span of the request that submitted it; empty if that was not traced."""
     trackers: dict[str, Progress] = {}
     """How far each tracker of its specification has come."""
+    datasets: tuple[PinnedDataset, ...] = ()
+    """The registered datasets that its specification's ``dataset`` meant when it was submitted."""
 
     @property
     def span_context(self) -> SpanContext | None:

@@ -180,6 +180,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         node_rank=nodes.index(member.node) if nodes else 0,
         node_count=len(nodes) or 1,
         nodes=tuple(one.node for one in members),
+        owners=generation.owners,
     )
 
 
@@ -205,6 +206,7 @@ def worker_plan(
         environments_dir=str(settings.data_dir / "environments"),
         secrets_dir=str(directory_of(settings.secrets_root, job.project)),
         traceparent=span.traceparent if (span := job.span_context) else "",
+        datasets=job.datasets,
     )
 
 

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.commands import CommitFolder
+from distroml.datasets import PinnedDataset
 from distroml.host.sandbox_plan import Sandbox
 from distroml.model import Checkpoint, FailureKind, KeptFolder
 from distroml.reports import (
@@ -71,6 +72,8 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     node_count: int = 1
     nodes: tuple[str, ...] = ()
     """The node of each rank, for adapters and scripts alike; empty if that is not known."""
+    owners: tuple[int, ...] = ()
+    """The rank that computes each logical shard; empty: they are dealt out in order."""
 
     @property
     def steps_done(self) -> int:
@@ -113,6 +116,8 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     """None: it runs as the node's user."""
     traceparent: str = ""
     """The job's span, not a generation's: the process may outlive those."""
+    datasets: tuple[PinnedDataset, ...] = ()
+    """The registered datasets that the job trains on."""
 
     def store_for(self, name: str) -> str:
         """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""

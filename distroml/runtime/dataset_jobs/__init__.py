@@ -1,0 +1,1 @@
+"""The programs of the jobs that index, verify and prepare datasets."""

@@ -1,0 +1,108 @@
+"""What a format of files can do: be recognised, be cut into chunks, and give the samples of a chunk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, BinaryIO, NamedTuple, Protocol
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.index import Field, Finding
+
+Sample = dict[str, Any]
+"""Values are plain Python values, bytes or numpy arrays. A decoded image is an array uint8 [height, width, channels]."""
+
+
+class Cut(NamedTuple):
+    """Bytes of a file that hold whole samples."""
+
+    offset: int
+    length: int
+    rows: int
+    hash: bytes
+    """``index.hash_of`` the bytes."""
+    detail: int = 0
+
+
+@dataclass
+class Scanned:
+    """What was found in one file."""
+
+    cuts: list[Cut] = field(default_factory=list)
+    shared: Cut | None = None
+    """What decoding any of its chunks needs; ``rows`` is 0."""
+    note: dict[str, Any] = field(default_factory=dict)
+    """Plain values that decoding needs. They are in the index, so what differs from file to file belongs into ``shared``."""
+    fields: tuple[Field, ...] = ()
+    longest: list[tuple[int, int]] = field(default_factory=list)
+    """Size and number, within the file, of its largest samples."""
+    skipped: int = 0
+    findings: list[Finding] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """A chunk as it is decoded; its bytes are verified, and no longer compressed as a file."""
+
+    data: bytes
+    file: str
+    file_bytes: int
+    offset: int
+    rows: int
+    detail: int
+    shared: bytes
+    note: dict[str, Any]
+    settings: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The files that are samples, and what the others told about them."""
+
+    names: list[str]
+    settings: dict[str, Any] = field(default_factory=dict)
+
+
+class Rows(Protocol):
+    """The samples of a chunk. Each is decoded when it is asked for, and is the caller's to change."""
+
+    @property
+    def size_bytes(self) -> int:
+        """About how much memory they take."""
+        ...
+
+    def __getitem__(self, row: int, /) -> Sample: ...
+
+
+class Format(Protocol):
+    """Each method raises ``InvalidDataset`` for what it cannot read, with file, place and what to do."""
+
+    name: str
+    suffixes: tuple[str, ...]
+    """In lower case, with their dots."""
+    options: tuple[str, ...]
+    """The fields of ``Parsing`` that only some formats have, and this one reads."""
+
+    def recognises(self, head: bytes) -> bool:
+        """Whether a file that begins like this is of this format; False where its bytes cannot tell."""
+        ...
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        """Which of a place's files hold samples. ``read`` gives a whole small file, such as MDS's ``index.json``."""
+        ...
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        """Cut a file into chunks of about ``parsing.chunk_bytes``. The stream can seek, and is no longer compressed."""
+        ...
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        """The fields and settings of the whole dataset, from the fields that files have, each with the first such file."""
+        ...
+
+    def decode(self, chunk: Chunk) -> Rows: ...

@@ -1,0 +1,1 @@
+"""Where the files of datasets lie: directories and buckets."""

@@ -1,0 +1,60 @@
+"""The interfaces of places where files of datasets lie. All methods block, and may be called from many threads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
+
+from distroml.runtime.datasets.index import Span
+
+
+class Listed(NamedTuple):
+    """A file in a store."""
+
+    name: str
+    """Relative to the store, with ``/`` between its parts."""
+    size_bytes: int
+
+
+class Range(NamedTuple):
+    """Bytes of a file."""
+
+    data: bytes
+    file_bytes: int
+    """The size of the whole file now."""
+
+
+class DataStore(Protocol):
+    """A directory, or a prefix in a bucket.
+
+    Methods raise ``DataAway`` where trying again later may help, ``DatasetChanged`` for a file that is not there, and
+    ``InvalidDataset`` where the store refuses for good.
+    """
+
+    url: str
+
+    def list(self) -> Iterator[Listed]:
+        """All files at any depth, in any order, without those in or below a name that begins with a dot."""
+        ...
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        """``length`` bytes, or fewer at the file's end."""
+        ...
+
+    def write(self, name: str, data: bytes) -> None:
+        """Make or replace a file, whole and durably."""
+        ...
+
+
+class Supply(Protocol):
+    """Gives the chunks of one dataset, from wherever is nearest."""
+
+    def fetch(self, span: Span) -> bytes:
+        """The bytes that were registered, verified by their hash.
+
+        Raises:
+            DatasetChanged: the file was replaced or removed since; names it.
+            DataAway: it cannot be had now. The caller decides how long to go on trying.
+            InvalidDataset: the store refuses.
+        """
+        ...

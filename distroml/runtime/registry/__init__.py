@@ -1,0 +1,1 @@
+"""What nodes do for registered datasets: finish their registration, and keep their indexes."""
