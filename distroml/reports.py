@@ -117,6 +117,8 @@ class StepTiming(Struct, frozen=True, gc=False, kw_only=True):
     """To other ranks in a step, copies for recovery included: the mean of this generation. None: not counted."""
     bytes_uncompressed: int | None = None
     """What that would be without compression."""
+    data_wait_s: float | None = None
+    """The part of ``data_s`` in which it waited for chunks of registered datasets. None: it reads none."""
 
 
 class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
@@ -228,6 +230,10 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     standby: Standby | None = None
     gpu: str = ""
     """UUID of the GPU that it has claimed."""
+    data_waiting_s: float = 0.0
+    """For how long it, or a process of its own, has been waiting for a registered dataset."""
+    data_problem: str = ""
+    """Why the store of that is away; empty if it is only slow."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """The record of what it saved in ``generation``, to keep after it leaves that by a planned
@@ -303,3 +309,5 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     """Log index and digest of its replicated state after an entry of the log that all nodes choose
     alike (``consensus.comparison``)."""
     reach: Reach = Reach()
+    data_cache_bytes: int = 0
+    """The budget of its cache of datasets; 0 from an older node."""

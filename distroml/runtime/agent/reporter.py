@@ -45,6 +45,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     must_reserve: Callable[[], bool] = lambda: False
     """Whether leaders of the first version are to leave this node's slots alone."""
     unfit: Callable[[], str] = lambda: ""
+    data_cache_bytes: int = 0
 
 
 class Reporter:
@@ -150,6 +151,7 @@ class Reporter:
             level=levels.NEWEST,
             state_digest=self._sources.state_digest(),
             reach=self._sources.reach(),
+            data_cache_bytes=self._sources.data_cache_bytes,
         )
 
 
