@@ -18,6 +18,7 @@ from distroml.client.calls.archive import ArchiveCalls
 from distroml.client.calls.base import job_path
 from distroml.client.calls.checkpoints import CheckpointCalls
 from distroml.client.calls.cluster import ClusterCalls
+from distroml.client.calls.datasets import DatasetCalls
 from distroml.client.calls.experiments import ExperimentCalls
 from distroml.client.calls.jobs import JobCalls
 from distroml.client.calls.pausing import PausingCalls
@@ -36,6 +37,7 @@ class AsyncClient(
     AccountCalls,
     CheckpointCalls,
     ClusterCalls,
+    DatasetCalls,
     ExperimentCalls,
     JobCalls,
     PausingCalls,

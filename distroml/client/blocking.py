@@ -14,6 +14,7 @@ from distroml.client.calls.accounts import BlockingAccountCalls
 from distroml.client.calls.archive import BlockingArchiveCalls
 from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S, BlockingCheckpointCalls
 from distroml.client.calls.cluster import BlockingClusterCalls
+from distroml.client.calls.datasets import BlockingDatasetCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls
 from distroml.client.calls.jobs import BlockingJobCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
@@ -35,6 +36,7 @@ class Client(
     BlockingAccountCalls,
     BlockingCheckpointCalls,
     BlockingClusterCalls,
+    BlockingDatasetCalls,
     BlockingExperimentCalls,
     BlockingJobCalls,
     BlockingPausingCalls,

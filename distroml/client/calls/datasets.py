@@ -1,0 +1,244 @@
+"""The clients' methods for registered datasets."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, new_key
+from distroml.client.calls.jobs import WAIT_POLL_S
+from distroml.client.code.preparing import Place, packed
+from distroml.client.code.upload import upload
+from distroml.client.transport import Json
+from distroml.errors import InvalidRequest, Unavailable
+
+RUNNING, DONE = "running", "done"
+"""Statuses of a task; the third is ``failed``."""
+_PATH = "/api/datasets"
+
+
+def absolute(place: Place) -> str:
+    """A URL as it is, and a path as the nodes need it."""
+    text = os.fspath(place)
+    if not text:
+        raise InvalidRequest(
+            "The place is empty; name a directory or a URL such as s3://bucket/wiki/.", field="url"
+        )
+    return text if "://" in text else os.path.abspath(os.path.expanduser(text))
+
+
+class DatasetCalls(Calls):
+    """A ``reference`` is ``wiki@3``, or ``wiki`` for the newest version. What takes long is done by a job, and answered with
+    its **task**: see ``wait_for_dataset``."""
+
+    async def add_dataset(
+        self,
+        name: str,
+        place: Place,
+        *,
+        project: str | None = None,
+        total_samples: int | None = None,
+        shard_size: int | None = None,
+        shuffle: bool | None = None,
+        workers: int | None = None,
+        key: str | None = None,
+        **parsing: Any,
+    ) -> Json:
+        """Begin to register the files at a place as the next version of ``name``. Returns the task.
+
+        Args:
+            place: a directory or file that all nodes see, or a URL.
+            total_samples: it fails unless there are so many.
+            shard_size, shuffle: as for ``DatasetRegistry.register``.
+            workers: of its job; default: one on each node.
+            parsing: fields of ``distroml.datasets.Parsing``, such as ``format="csv"``.
+        """
+        return await self._begin(
+            _PATH,
+            key,
+            name=name,
+            url=absolute(place),
+            project=project,
+            parsing=parsing_document(parsing),
+            total_samples=total_samples,
+            shard_size=shard_size,
+            shuffle=shuffle,
+            workers=workers,
+        )
+
+    async def datasets(self, *, project: str | None = None) -> Json:
+        """``{"datasets": [...], "tasks": [...]}``."""
+        return await self._transport.call("GET", _PATH, params={"project": project})
+
+    async def dataset(self, reference: str, *, project: str | None = None) -> Json:
+        """One version, with its fields and what was left out of it."""
+        return await self._transport.call("GET", _path(reference), params={"project": project})
+
+    async def remove_dataset(
+        self, reference: str, *, project: str | None = None, key: str | None = None
+    ) -> Json:
+        """Forget a version. Its files stay."""
+        return await self._transport.call(
+            "DELETE", _path(reference), params={"project": project}, key=key or new_key()
+        )
+
+    async def dataset_samples(
+        self,
+        reference: str,
+        *,
+        project: str | None = None,
+        which: str | None = None,
+        at: int | None = None,
+        n: int | None = None,
+        seed: int | None = None,
+    ) -> Json:
+        """A preview of ``n`` samples: the ``first`` from the id ``at`` on, ``random`` ones by ``seed``, or the ``longest``."""
+        params = {"project": project, "which": which, "at": at, "n": n, "seed": seed}
+        return await self._transport.call("GET", _path(reference, "samples"), params=params)
+
+    async def dataset_placement(self, reference: str, *, project: str | None = None) -> Json:
+        """Which host each file belongs to."""
+        params = {"project": project}
+        return await self._transport.call("GET", _path(reference, "placement"), params=params)
+
+    async def dataset_index(self, reference: str, *, project: str | None = None) -> bytes:
+        """The encoded index, with which ``distroml.dataset`` reads the files."""
+        with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
+            target = Path(directory, "index")
+            await self._transport.download(
+                _path(reference, "index"),
+                target,
+                params={"project": project},
+                timeout_s=LONG_TIMEOUT_S,
+            )
+            return await asyncio.to_thread(target.read_bytes)
+
+    async def verify_dataset(
+        self,
+        reference: str,
+        *,
+        project: str | None = None,
+        workers: int | None = None,
+        key: str | None = None,
+    ) -> Json:
+        """Begin to read all files again. Returns the task, which fails if one was replaced or is missing."""
+        return await self._begin(_path(reference, "verify"), key, project, workers=workers)
+
+    async def prepare_dataset(
+        self,
+        reference: str,
+        name: str,
+        *,
+        project: str | None = None,
+        tokenizer: Place | None = None,
+        context: int | None = None,
+        field: str | None = None,
+        eos: str | None = None,
+        transform: str | None = None,
+        code: Place | None = None,
+        to: Place | None = None,
+        lot_bytes: int | None = None,
+        workers: int | None = None,
+        key: str | None = None,
+        tell: Callable[[str], object] = lambda line: None,
+    ) -> Json:
+        """Begin to make the next version of ``name`` of a dataset's samples. Returns the task.
+
+        Args:
+            tokenizer: a ``tokenizer.json`` on this machine, or its directory.
+            context, field, eos, lot_bytes: see ``distroml.dataset_tasks.Preparation``.
+            transform: ``module:function``; it returns None, a sample, or several.
+            code: the directory that goes along; default: the current one, if it has the transform's module.
+            to: an empty directory or prefix for the new files; default: below those of the source.
+            tell: is given lines about what goes along.
+        """
+        cargo = await asyncio.to_thread(packed, tokenizer, transform, code)
+        for line in cargo.notes:
+            tell(line)
+        wish = {
+            "as": name,
+            "code": await upload(self._transport, cargo.package) if cargo.package else None,
+            "tokenizer": cargo.tokenizer,
+            "context": context,
+            "field": field,
+            "eos": cargo.eos if eos is None else eos,
+            "transform": transform,
+            "to": None if to is None else absolute(to),
+            "lot_bytes": lot_bytes,
+            "workers": workers,
+        }
+        return await self._begin(_path(reference, "prepare"), key, project, **wish)
+
+    async def dataset_task(self, job_id: str) -> Json:
+        """How it stands with the task of this job."""
+        return await self._transport.call("GET", f"/api/dataset-tasks/{quote(job_id, safe='')}")
+
+    async def wait_for_dataset(self, job_id: str, timeout_s: float | None = None) -> Json:
+        """Wait, through any outages, until a task is ``done`` and has its ``dataset``, or has ``failed`` for a ``reason``.
+
+        Raises:
+            TimeoutError: it was not over within ``timeout_s`` (None: no bound).
+        """
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        trouble = ""
+        while deadline is None or time.monotonic() < deadline:
+            try:
+                task, trouble = await self.dataset_task(job_id), ""
+            except Unavailable as error:
+                trouble = f"; last error: {error.detail}"
+            else:
+                if task["status"] != RUNNING:
+                    return task
+            await asyncio.sleep(WAIT_POLL_S)
+        raise TimeoutError(f"The task of job {job_id} was not over after {timeout_s:g} s{trouble}.")
+
+    async def _begin(
+        self, path: str, key: str | None, of_project: str | None = None, /, **wish: Any
+    ) -> Json:
+        given = {name: value for name, value in wish.items() if value is not None}
+        return await self._transport.call(
+            "POST",
+            path,
+            params={"project": of_project},
+            body=msgspec.json.encode(given),
+            key=key or new_key(),
+        )
+
+
+def parsing_document(options: Json) -> Json:
+    """Options of ``Parsing`` as the API takes them: people write one pattern for a list of them."""
+    return {
+        name: [value] if name in ("include", "exclude") and isinstance(value, str) else value
+        for name, value in options.items()
+        if value is not None
+    }
+
+
+def _path(reference: str, *parts: str) -> str:
+    if reference in ("", ".", ".."):  # it would be the path of something else
+        raise InvalidRequest(f"{reference!r} names no dataset; write it like wiki or wiki@3.")
+    return "/".join((_PATH, quote(reference, safe="@"), *parts))
+
+
+class BlockingDatasetCalls:
+    """The same for ``Client``."""
+
+    add_dataset = blocking(DatasetCalls.add_dataset)
+    datasets = blocking(DatasetCalls.datasets)
+    dataset = blocking(DatasetCalls.dataset)
+    remove_dataset = blocking(DatasetCalls.remove_dataset)
+    dataset_samples = blocking(DatasetCalls.dataset_samples)
+    dataset_placement = blocking(DatasetCalls.dataset_placement)
+    dataset_index = blocking(DatasetCalls.dataset_index)
+    verify_dataset = blocking(DatasetCalls.verify_dataset)
+    prepare_dataset = blocking(DatasetCalls.prepare_dataset)
+    dataset_task = blocking(DatasetCalls.dataset_task)
+    wait_for_dataset = blocking(DatasetCalls.wait_for_dataset)

@@ -1,0 +1,82 @@
+"""What goes along with a job that prepares a dataset: the tokenizer, and the code of the transform."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from distroml import trees
+from distroml.client.code.package import Package, pack
+from distroml.errors import UNDECODABLE, InvalidSpec
+
+Place = str | os.PathLike[str]
+
+TOKENIZER: Final = "distroml-tokenizer.json"
+"""Its path in the job's code."""
+
+
+class Cargo(NamedTuple):
+    package: Package | None
+    tokenizer: str | None = None
+    """Its path in the package."""
+    eos: str | None = None
+    """The end token that the tokenizer's settings name."""
+    notes: Sequence[str] = ()
+
+
+def packed(tokenizer: Place | None, transform: str | None, code: Place | None) -> Cargo:
+    """Pack what is needed. A transform whose module is not here is one that the nodes have installed.
+
+    Raises:
+        InvalidSpec: a file cannot be read, or the code is over a limit.
+    """
+    if code is not None and transform is None:
+        raise InvalidSpec("code has no effect without a transform.", field="code")
+    if code is None and transform is not None and _is_here(transform):
+        code = "."
+    package = None if code is None else pack(code)
+    notes = package.notes() if package else []
+    if tokenizer is None:
+        return Cargo(package, notes=notes)
+    path = Path(tokenizer).expanduser()
+    path = path / "tokenizer.json" if path.is_dir() else path
+    package = (package or Package()).adding({TOKENIZER: _read(path)})
+    return Cargo(package, TOKENIZER, _end_token(path), notes)
+
+
+def _is_here(transform: str) -> bool:
+    top = transform.partition(":")[0].partition(".")[0]
+    return os.path.isfile(f"{top}.py") or os.path.isdir(top)
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            data = file.read(trees.MAX_CODE_BYTES)
+    except OSError as error:
+        raise InvalidSpec(
+            f"tokenizer: {path} cannot be read: {error.strerror}. Name a tokenizer.json on this machine.",
+            field="tokenizer",
+        ) from None
+    if not data.lstrip().startswith(b"{"):
+        raise InvalidSpec(
+            f"tokenizer: {path} is not JSON. Name a tokenizer.json, as the libraries tokenizers and transformers save it.",
+            field="tokenizer",
+        )
+    return data
+
+
+def _end_token(tokenizer: Path) -> str | None:
+    """``save_pretrained`` of transformers writes it into a file beside ``tokenizer.json``."""
+    token = None
+    with contextlib.suppress(OSError, LookupError, TypeError, *UNDECODABLE):
+        if tokenizer.name == "tokenizer.json":
+            token = json.loads(tokenizer.with_name("tokenizer_config.json").read_bytes())[
+                "eos_token"
+            ]
+            token = token if isinstance(token, str) else token["content"]
+    return token if isinstance(token, str) else None

@@ -1,0 +1,252 @@
+"""The jobs that index, verify and prepare datasets: what they are told, and what they leave. Pure.
+
+Such a job is a script job that a node makes of an **order**. Its work is cut into **lots**, which do not depend on the
+number of ranks. A rank leaves a file in the working directory for each lot that it has finished, so a restart goes on with
+the others. When the job has completed, the leader makes the outcome of those files (``runtime.registry.results``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+from urllib.parse import urlsplit
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+
+from distroml import trees
+from distroml.datasets import DatasetVersion, Parsing
+from distroml.errors import InvalidSpec
+from distroml.spec import MAX_COMMAND_CHARACTERS, JobSpec, Resources
+
+if TYPE_CHECKING:
+    from distroml.model import Job
+
+Kind = Literal["index", "verify", "prepare"]
+
+PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
+"""``-P``: no file of the user's code takes the place of a library."""
+ORDER_VARIABLE: Final = "DISTROML_DATASET_ORDER"
+REFUSED_EXIT: Final = 78
+"""With it a script says that it would only fail again."""
+RESULTS: Final = "distroml-results"
+"""The directory, in the job's working directory, of all that it leaves."""
+PLAN_SUFFIX: Final = ".plan"
+LOT_SUFFIX: Final = ".lot"
+TOTAL_BYTES: Final = "total_bytes"
+TOTAL_FILES: Final = "total_files"
+"""Metrics of such a job."""
+MAX_DEFAULT_WORKERS = 64
+MAX_RESTARTS = 10
+"""In a row, without a lot being finished."""
+DEFAULT_CONTEXT = 1024
+KEY_CHARACTERS = 12
+
+_Text = Annotated[str, Meta(min_length=1, max_length=255)]
+
+
+class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """How the samples of one dataset become those of another."""
+
+    code: (
+        Annotated[
+            str,
+            Meta(
+                pattern=trees.NAME_PATTERN,
+                description="holds tokenizer and transform; the name that POST /api/code gave it",
+            ),
+        ]
+        | None
+    ) = None
+    transform: (
+        Annotated[
+            _Text,
+            Meta(description="module:function that makes none, one or several samples of each"),
+        ]
+        | None
+    ) = None
+    tokenizer: Annotated[_Text, Meta(description="path of a tokenizer.json in the code")] | None = (
+        None
+    )
+    context: (
+        Annotated[
+            int, Meta(ge=1, le=2**24, description="tokens that a sample predicts; null: 1024")
+        ]
+        | None
+    ) = None
+    field: Annotated[_Text, Meta(description="that has the text; null: text")] | None = None
+    eos: (
+        Annotated[_Text, Meta(description="token that ends a document; null: the tokenizer's own")]
+        | None
+    ) = None
+    lot_bytes: Annotated[
+        int,
+        Meta(ge=256, le=2**32, description="how much of the source a worker takes at a time"),
+    ] = 32 * 2**20
+
+
+class Order(Struct, frozen=True, gc=False, kw_only=True):
+    """What one job is to do."""
+
+    kind: Kind
+    project: str
+    name: str
+    """Of the dataset that gets a version, or is verified."""
+    url: str
+    """The one place that the job opens as a store: it reads there, or with ``prepare`` writes."""
+    parsing: Parsing = Parsing()
+    source: DatasetVersion | None = None
+    """What is verified or prepared."""
+    preparation: Preparation | None = None
+    total_samples: int | None = None
+    """How many samples there must be."""
+    shard_size: int | None = None
+    shuffle: bool = True
+
+
+class Lot(Struct, frozen=True, kw_only=True):
+    """What is left of a finished lot."""
+
+    number: int
+    count: int
+    """Of all lots of the job."""
+    plan: str = ""
+    """``index``: the digest of the listing that it is a lot of."""
+    url: str = ""
+    """``index``: the directory of the files, where the order names a single one."""
+    parts: tuple[bytes, ...] = ()
+    """What was found in its files, encoded."""
+    plans: tuple[bytes, ...] = ()
+    """``prepare``: the listing of each file that was written, encoded."""
+    tally: dict[str, int] = {}
+    """``prepare``: how many samples and tokens went where."""
+    replaced: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    new: tuple[str, ...] = ()
+    """``verify``: names of files."""
+
+
+class Progress(Struct, frozen=True, kw_only=True):
+    """How far a job has come."""
+
+    done_bytes: int
+    total_bytes: int
+    done_files: int
+    """Estimated from the bytes."""
+    total_files: int
+
+
+def progress_of(metrics: Mapping[str, float | None], steps: Iterable[int]) -> Progress | None:
+    """From a job's newest metrics and the steps of its ranks, which count bytes; None until the files are listed."""
+    total_bytes, total_files = (int(metrics.get(name) or 0) for name in (TOTAL_BYTES, TOTAL_FILES))
+    if not total_bytes:
+        return None
+    done_bytes = min(sum(steps), total_bytes)
+    return Progress(
+        done_bytes=done_bytes,
+        total_bytes=total_bytes,
+        done_files=total_files * done_bytes // total_bytes,
+        total_files=total_files,
+    )
+
+
+def verification(source: DatasetVersion) -> Order:
+    return Order(
+        kind="verify", project=source.project, name=source.name, url=source.url, source=source
+    )
+
+
+def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | None) -> Order:
+    """The order to make the dataset ``name`` of ``source``: in ``to``, or else below the source.
+
+    Raises:
+        InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
+    """
+    _check(how)
+    place, mark, options = source.url.partition("?")
+    below = f"{place.rstrip('/')}/.distroml/prepared/{name}-{key_of(source, how)}{mark}{options}"
+    return Order(
+        kind="prepare",
+        project=source.project,
+        name=name,
+        url=to or below,
+        source=source,
+        preparation=how,
+        shuffle=source.shuffle,
+    )
+
+
+def key_of(source: DatasetVersion, how: Preparation) -> str:
+    """Equal for preparations that write the same bytes."""
+    return blake3(msgspec.json.encode([source.digest, how])).hexdigest()[:KEY_CHARACTERS]
+
+
+def _check(how: Preparation) -> None:
+    if how.tokenizer is None and how.transform is None:
+        raise InvalidSpec(
+            "There is nothing to prepare: name a tokenizer, a transform, or both.",
+            field="tokenizer",
+        )
+    if how.tokenizer is None:
+        for name in ("context", "field", "eos"):
+            if getattr(how, name) is not None:
+                raise InvalidSpec(f"{name} has no effect without a tokenizer.", field=name)
+    elif problem := trees.path_problem(how.tokenizer):
+        raise InvalidSpec(f"tokenizer is a path in the code, and {problem}.", field="tokenizer")
+    elif how.code is None:
+        raise InvalidSpec("tokenizer is a file in the code, and there is no code.", field="code")
+    if how.transform is not None:
+        module, _, function = how.transform.partition(":")
+        if not all(part.isidentifier() for part in (*module.split("."), *function.split("."))):
+            raise InvalidSpec(
+                f"transform must be module:function, such as cleaning:keep_long; it is {how.transform!r}.",
+                field="transform",
+            )
+
+
+def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
+    """The job that carries an order out. It starts with as few workers as there are slots.
+
+    Args:
+        hosts: how many nodes have slots. Each gets a worker, unless ``workers`` says how many there are.
+
+    Raises:
+        InvalidSpec: the order is too long.
+    """
+    text = msgspec.json.encode(order).decode()
+    if len(text) > MAX_COMMAND_CHARACTERS:
+        raise InvalidSpec(
+            f"The place and the patterns have more than {MAX_COMMAND_CHARACTERS:,} characters together; use fewer patterns.",
+            field="parsing",
+        )
+    workers = workers or max(1, min(hosts, MAX_DEFAULT_WORKERS))
+    return JobSpec(
+        name=f"{order.kind}-{order.name}"[:63].rstrip("._-"),
+        project=order.project,
+        script=f"{PROGRAM} {order.kind}",
+        env={ORDER_VARIABLE: text},
+        code=order.preparation.code if order.preparation else None,
+        keep=(f"/{RESULTS}/", "!*.tmp"),
+        standby=False,
+        max_restarts=MAX_RESTARTS,
+        resources=Resources(workers=workers, min_workers=1, nodes=workers),
+    )
+
+
+def runs_the_program(spec: JobSpec) -> bool:
+    """Whether its ranks work by themselves on lots. Anybody can submit such a script, so no right follows from this."""
+    return (spec.script or "").startswith(PROGRAM)
+
+
+def is_local(url: str) -> bool:
+    """Whether a place is a directory of the nodes rather than in a bucket."""
+    return urlsplit(url).scheme in ("", "file")
+
+
+def failure_of(job: Job) -> str:
+    """Why a job has ended without completing: what its program refused, in its own words, or else the job's reason."""
+    cause = job.incidents[-1].cause if job.incidents else None
+    if cause is not None and cause.exit_code == REFUSED_EXIT and cause.error:
+        return cause.error
+    return f"Its job is {job.outcome}: {job.reason}"
