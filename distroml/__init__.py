@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from distroml.client.python.sweeps import sweep as sweep
     from distroml.errors import WorkerFenced as WorkerFenced
     from distroml.errors import WorkerLost as WorkerLost
+    from distroml.external.datasets import dataset as dataset
     from distroml.external.orchestrator import TrainingOrchestrator as TrainingOrchestrator
+    from distroml.external.registry import DatasetRegistry as DatasetRegistry
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
     from distroml.runtime.elastic.run import elastic as elastic
     from distroml.runtime.script.telling import log as log
@@ -36,6 +38,7 @@ _LAZY = {
     "BarrierTimeout": "distroml.runtime.control.meetings",
     "CollectiveBroken": "distroml.runtime.training.group.rendezvous",
     "CheckpointManager": "distroml.runtime.training.state.checkpoint_manager",
+    "DatasetRegistry": "distroml.external.registry",
     "FrameworkAdapter": "distroml.runtime.training.adapter",
     "Job": "distroml.client.python.job",
     "JobFailed": "distroml.client.python.job",
@@ -45,6 +48,7 @@ _LAZY = {
     "WorkerFenced": "distroml.errors",
     "WorkerLost": "distroml.errors",
     "communicator": "distroml.runtime.training.group.launched",
+    "dataset": "distroml.external.datasets",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
@@ -55,6 +59,7 @@ __all__ = [
     "BarrierTimeout",
     "CheckpointManager",
     "CollectiveBroken",
+    "DatasetRegistry",
     "FrameworkAdapter",
     "Job",
     "JobFailed",
@@ -66,6 +71,7 @@ __all__ = [
     "WorkerLost",
     "__version__",
     "communicator",
+    "dataset",
     "elastic",
     "log",
     "submit",

@@ -1,1 +1,1 @@
-"""Which sample is seen when: deterministic order (and, later, placement of data shards)."""
+"""Which sample is seen when, and by whom: orders of samples, mixes, and placement. Pure."""

@@ -1,0 +1,117 @@
+"""One rank's batches of a dataset, for a loop of the user's own."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.data.order import Schedule
+from distroml.runtime.datasets.reading.feed import Feed
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.reading.dataset import Dataset
+
+Collate = Callable[[list[Any]], Any]
+
+
+class Batches:
+    """What ``Dataset.batches`` returns. Every rank gets equally many batches, so none waits for another at the end."""
+
+    def __init__(
+        self,
+        dataset: Dataset,
+        schedule: Schedule,
+        *,
+        rank: int | None,
+        world_size: int | None,
+        start: int,
+        epochs: int,
+        seed: int,
+        collate: Collate,
+        workers: int,
+    ) -> None:
+        self._dataset, self._schedule, self._seed = dataset, schedule, seed
+        self._collate, self._workers = collate, workers
+        self.rank = int(os.environ.get("RANK", 0)) if rank is None else rank
+        self.world_size = int(os.environ.get("WORLD_SIZE", 1)) if world_size is None else world_size
+        self._check(start=start, epochs=epochs, workers=workers)
+        self.steps = range(start, epochs * schedule.batches_per_epoch)
+        self.step = start - 1
+        """Of the batch that was given last. To go on after it, pass ``start=step + 1``."""
+        self._knows_weight = False
+
+    @property
+    def epoch(self) -> int:
+        """Of the batch that was given last."""
+        return self._schedule.cursor(max(0, self.step)).epoch
+
+    @property
+    def weight(self) -> float:
+        """The factor for this rank's mean loss that makes the mean of all ranks that of the whole batch.
+
+        It is 1 where the ranks have equal shares. It is 0 where an epoch's last batch has no sample for this rank, which
+        then gets some of another's.
+        """
+        self._knows_weight = True
+        return self._weight()
+
+    def __len__(self) -> int:
+        return len(self.steps)
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = self._in_workers() if self._workers else self.taken_by(0, 1)
+        for self.step, batch in zip(self.steps, batches, strict=True):
+            yield batch
+            if not self._knows_weight and self._weight() == 0:
+                warnings.warn(
+                    f"Step {self.step} had fewer samples than there are ranks, so rank {self.rank} repeated some. Multiply "
+                    "the loss by the 'weight' of what batches() returned, or pass drop_last=True.",
+                    stacklevel=2,
+                )
+
+    def taken_by(self, worker: int, workers: int) -> Iterator[Any]:
+        """The batches that one of several processes makes, which take the steps in turn."""
+        feed = Feed(
+            self._dataset, self._schedule, self._seed, end_step=self.steps.stop, stride=workers
+        )
+        try:
+            for step in self.steps[worker::workers]:
+                yield self._collate(feed.take(step, [self.rank], self.world_size)[0].samples)
+        finally:
+            feed.close()
+
+    def _in_workers(self) -> Iterator[Any]:
+        from distroml.runtime.datasets.reading.loader import loaded  # it needs torch
+
+        return loaded(self, self._workers)
+
+    def _weight(self) -> float:
+        cursor = self._schedule.cursor(max(0, self.step))
+        first, last = self._schedule.span(cursor)
+        begin, end = self._schedule.rank_span(cursor, self.rank, self.world_size)
+        return (end - begin) * self.world_size / (last - first)
+
+    def _check(self, **counts: int) -> None:
+        for name, value in counts.items():
+            if value < 0:
+                raise InvalidDataset(f"{name} must not be negative; it is {value}.", field=name)
+        if not 0 <= self.rank < self.world_size:
+            raise InvalidDataset(
+                f"rank must be 0 to world_size - 1; they are {self.rank} and {self.world_size}.",
+                field="rank",
+            )
+        size, samples = self._schedule.batch_size, self._schedule.samples
+        if size < self.world_size:
+            raise InvalidDataset(
+                f"batch_size ({size}) counts the samples of all ranks together, and must be at least world_size "
+                f"({self.world_size}).",
+                field="batch_size",
+            )
+        if self._schedule.batches_per_epoch == 0:
+            raise InvalidDataset(
+                f"The dataset has {samples} samples, fewer than batch_size ({size}), and drop_last leaves them out.",
+                field="drop_last",
+            )

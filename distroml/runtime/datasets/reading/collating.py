@@ -1,0 +1,49 @@
+"""Samples joined into a batch. Tensors are made only in a program that has imported torch; others get numpy's arrays."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+_NUMBERS = (bool, int, float, np.number, np.bool_)
+
+
+def collate(samples: Sequence[Any]) -> Any:
+    """Join dicts field by field and tuples part by part. Numbers, and arrays or lists of one shape, are stacked.
+
+    Python's floats become float32. All else stays a list with an item for each sample: text, and values that differ in
+    shape or are missing.
+    """
+    first = samples[0]
+    if isinstance(first, Mapping) and all(isinstance(one, Mapping) for one in samples):
+        names = {name: None for one in samples for name in one}
+        return {name: collate([one.get(name) for one in samples]) for name in names}
+    if type(first) is tuple and all(type(one) is tuple for one in samples):
+        return tuple(collate(parts) for parts in zip(*samples, strict=True))
+    torch = sys.modules.get("torch")
+    if torch and isinstance(first, torch.Tensor):
+        is_even = all(getattr(one, "shape", None) == first.shape for one in samples)
+        return torch.stack(list(samples)) if is_even else list(samples)
+    if (stacked := _stacked(samples)) is None:
+        return list(samples)
+    return torch.from_numpy(stacked) if torch else stacked
+
+
+def _stacked(values: Sequence[Any]) -> np.ndarray[Any, Any] | None:
+    inner = values[0]
+    while isinstance(inner, list) and inner:
+        inner = inner[0]
+    if not isinstance(inner, (*_NUMBERS, np.ndarray)):
+        return None
+    try:
+        stacked = np.array(values)
+    except ValueError:  # they differ in shape
+        return None
+    if stacked.dtype.kind not in "biufc":
+        return None
+    if stacked.dtype == np.float64 and not isinstance(inner, np.ndarray | np.number):
+        return stacked.astype(np.float32)
+    return stacked

@@ -1,0 +1,32 @@
+"""One opened dataset, alone or as a part of a mix."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from distroml.datasets import Lanes
+from distroml.runtime.data.lanes import LaneOrder
+from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets.index import Index
+from distroml.runtime.datasets.stores.interface import Supply
+
+
+@dataclass(frozen=True)
+class Member:
+    name: str
+    """Such as ``wiki@3``."""
+    index: Index
+    supply: Supply
+    lanes: Lanes | None = None
+    """None: the usual ones for its size."""
+    weight: float = 1.0
+
+    @property
+    def chosen_lanes(self) -> Lanes:
+        return self.lanes or lanes_for(self.index.extent)
+
+    def order(self, seed: int) -> LaneOrder:
+        index, chunks = self.index, self.index.chunks
+        return LaneOrder(
+            chunks["rows"], chunks["file"], len(index.names), index.digest, seed, self.chosen_lanes
+        )
