@@ -63,7 +63,8 @@ class Batches:
 
     def __iter__(self) -> Iterator[Any]:
         batches = self._in_workers() if self._workers else self.taken_by(0, 1)
-        for self.step, batch in zip(self.steps, batches, strict=True):
+        for step, batch in zip(self.steps, batches, strict=True):
+            self.step = step
             yield batch
             if not self._knows_weight and self._weight() == 0:
                 warnings.warn(

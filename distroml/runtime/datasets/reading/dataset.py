@@ -169,7 +169,7 @@ class _RandomAccess:
         rows, wanted = (ids - self._chunk_ids[keys]).tolist(), keys.tolist()
         with self._turn:
             try:
-                chunks = self._chunks.get(wanted, lambda: None)
+                chunks = self._chunks.get(wanted)
             finally:
                 self._chunks.release(wanted)
             self._watch_waste(len(ids))

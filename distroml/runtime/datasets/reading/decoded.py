@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import logging
-import random
 import threading
-import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
-from distroml.errors import DataAway
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows
 from distroml.runtime.datasets.reading import waits
@@ -24,15 +21,6 @@ IDLE_BYTES = 256 * 1024**2
 """Chunks that nobody needs now stay within this much memory, so a small dataset is decoded only once."""
 SHARED_BYTES = 64 * 1024**2
 """The same for what the chunks of a file share, such as its footer."""
-AWAY_LIMIT_S = 3600.0
-"""How long a reader waits for a chunk."""
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
-LOOK_S = 0.1
-"""How often a reader that waits looks whether it should go on waiting."""
-SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
-
-_log = logging.getLogger("distroml.dataset")
-_jitter = random.SystemRandom()  # the global generator is seeded, and belongs to the user's code
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +37,6 @@ class DecodedChunks:
     def __init__(self, members: Sequence[Member]) -> None:
         self._members = members
         self.first_keys = np.cumsum([0, *(len(one.index.chunks) for one in members)])
-        self.waits = waits.Waits()
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
@@ -60,31 +47,25 @@ class DecodedChunks:
         self._problems: dict[_Entry, str] = {}
         self._shared: OrderedDict[tuple[int, int], bytes] = OrderedDict()
         self._shared_bytes = 0
-
-    @property
-    def problem(self) -> str:
-        """Why a chunk cannot be had at present; empty if nothing is known to be wrong."""
-        return next(iter(list(self._problems.values())), "")
+        waits.announce_reader()
 
     def hold(self, keys: Iterable[int]) -> None:
         """Keep these chunks until they are released. Those that are not here are fetched, in this order."""
         with self._changed:
             self._hold(keys)
 
-    def get(self, keys: Sequence[int], check: Callable[[], None]) -> list[Rows]:
+    def get(self, keys: Sequence[int], check: waits.Check | None = None) -> list[Rows]:
         """Hold these chunks, and wait for them.
 
-        Args:
-            check: called now and then during a wait; what it raises ends that.
-
         Raises:
-            DataAway: one did not come within ``AWAY_LIMIT_S``.
+            DataAway: one did not come within ``waits.AWAY_LIMIT_S``.
             InvalidDataset: one cannot be had or read. Only who needs it gets to know that.
         """
         with self._changed:
             entries = self._hold(keys)
-        if late := [entry for entry in entries if entry.rows is None]:
-            self._await(late, check)
+        if late := deque(entry for entry in entries if entry.rows is None):
+            have_come = partial(self._have_come, late)
+            waits.wait_until(have_come, lambda: self._name_of(late[0].key), self._problem, check)
         return [entry.rows for entry in entries if entry.rows is not None]
 
     def release(self, keys: Iterable[int]) -> None:
@@ -107,8 +88,7 @@ class DecodedChunks:
     def _hold(self, keys: Iterable[int]) -> list[_Entry]:
         entries = [self._held.get(key) or self._take_up(key) for key in keys]
         while self._threads < min(THREADS, len(self._queue)):
-            # A daemon, since a store that stalls must not keep the program from ending.
-            threading.Thread(target=self._work, name="dataset-fetch", daemon=True).start()
+            waits.start_thread(self._work)
             self._threads += 1
         return entries
 
@@ -124,34 +104,21 @@ class DecodedChunks:
 
     # --- waiting -----------------------------------------------------------------------------------------------
 
-    def _await(self, late: list[_Entry], check: Callable[[], None]) -> None:
-        began_s, say_at_s, look_at_s = time.monotonic(), SAY_AFTER_S, LOOK_S
-        with waits.waiting(self.waits) as tell:
-            while self._is_pending(late):
-                if (waited_s := time.monotonic() - began_s) < look_at_s:
-                    continue
-                look_at_s, problem = waited_s + LOOK_S, self.problem
-                check()
-                tell(waited_s, problem)
-                told = f"{self._name_of(late[0].key)} for {waited_s:.0f} s. {problem}".rstrip()
-                if waited_s >= AWAY_LIMIT_S:
-                    raise DataAway(f"Gave up after waiting for {told}")
-                if waited_s >= say_at_s:
-                    say_at_s += SAY_EVERY_S
-                    _log.warning("Waiting for %s", told)
-
-    def _is_pending(self, late: list[_Entry]) -> bool:
-        """Wait a moment, and take those that have come off the front of ``late``."""
+    def _have_come(self, late: deque[_Entry], timeout_s: float) -> bool:
+        """Take those that have come off the front of ``late``, and wait a moment if any is left."""
         with self._changed:
             while late and late[0].rows is not None:
-                del late[0]
+                late.popleft()
             if not late:
-                return False
+                return True
             if (error := late[0].error) is not None:
                 self.release([late[0].key])  # who asks again has it fetched again
                 raise error
-            self._changed.wait(LOOK_S)
-            return True
+            self._changed.wait(timeout_s)
+            return False
+
+    def _problem(self) -> str:
+        return next(iter(list(self._problems.values())), "")
 
     def _name_of(self, key: int) -> str:
         member, chunk = self._place_of(key)
@@ -168,24 +135,16 @@ class DecodedChunks:
                     self._threads -= 1
                     return
                 entry = self._queue.popleft()
-            try:
-                self._fill(entry)
-            except Exception as error:
-                entry.error = error
-            finally:
-                self._problems.pop(entry, None)
+            self._fill(entry)
 
     def _fill(self, entry: _Entry) -> None:
-        pause_s = FIRST_PAUSE_S
-        while not entry.is_dropped:
-            try:
-                entry.rows = self._load(entry.key)
-                return
-            except DataAway as away:
-                self._problems[entry] = away.detail
-            time.sleep(pause_s * _jitter.uniform(0.5, 1.0))
-            pause_s = min(MAX_PAUSE_S, 2 * pause_s)
-        entry.error = DataAway("The dataset was closed while it was being read.")
+        load, note = partial(self._load, entry.key), partial(self._problems.__setitem__, entry)
+        try:
+            entry.rows = waits.retried(load, lambda: not entry.is_dropped, note)
+        except Exception as error:
+            entry.error = error
+        finally:
+            self._problems.pop(entry, None)
 
     def _load(self, key: int) -> Rows:
         member, chunk = self._place_of(key)

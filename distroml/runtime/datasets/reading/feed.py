@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,6 +15,7 @@ from distroml.runtime.data.keyed import Numbers
 from distroml.runtime.data.mixing import MixedOrder
 from distroml.runtime.data.order import Schedule
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
+from distroml.runtime.datasets.reading.waits import Check
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.reading.dataset import Dataset
@@ -97,19 +98,8 @@ class Feed:
         self._needed_until: dict[int, int] = {}
         self._expiring: defaultdict[int, list[int]] = defaultdict(list)
 
-    @property
-    def waited_s(self) -> float:
-        return self._chunks.waits.waited_s
-
-    def waiting_s(self) -> float:
-        return self._chunks.waits.waiting_s()
-
-    @property
-    def problem(self) -> str:
-        return self._chunks.problem
-
     def take(
-        self, step: int, shards: Sequence[int], count: int, check: Callable[[], None] = lambda: None
+        self, step: int, shards: Sequence[int], count: int, check: Check | None = None
     ) -> list[Share]:
         """What ``shards``, of ``count`` logical shards, have of the batch of a step. Raises as ``DecodedChunks.get``."""
         present = self._go_to(step, (tuple(shards), count))

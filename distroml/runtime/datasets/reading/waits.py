@@ -1,80 +1,125 @@
-"""How long this process waits for chunks, and why. Any thread may ask."""
+"""Waiting for a store that is slow or away: bounded, said in the log, and told to the job's worker.
+
+The worker reports such a wait, so that it is shown and not taken for a hang.
+"""
 
 from __future__ import annotations
 
-import os
+import logging
+import random
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeVar
 
-Watcher = Callable[[float, str], None]
-"""Is told, in the waiting thread, for how long it has waited and what is wrong with the store; 0 when the wait is over.
-What it raises ends the wait."""
+from distroml.errors import DataAway
+from distroml.runtime.control.data_waits import tell_worker
 
+AWAY_LIMIT_S = 3600.0
+"""How long a reader waits for one thing."""
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
+LOOK_S = 0.1
+"""How often a reader that waits looks whether it should go on waiting."""
+SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
 
-class Waits:
-    """The waits of one reader, or of all."""
+Check = Callable[[], None]
+"""Is called now and then during a wait; what it raises ends that."""
 
-    def __init__(self) -> None:
-        self.waited_s = 0.0
-        """The sum of those that are over."""
-        self._began_s: dict[object, float] = {}
-
-    def waiting_s(self) -> float:
-        """For how long the oldest wait in progress has lasted; 0: there is none."""
-        began_s = min(list(self._began_s.values()), default=None)
-        return 0.0 if began_s is None else time.monotonic() - began_s
-
-    @contextmanager
-    def one(self) -> Iterator[None]:
-        wait = object()
-        self._began_s[wait] = time.monotonic()
-        try:
-            yield
-        finally:
-            self.waited_s += time.monotonic() - self._began_s.pop(wait)
-
-
-_process = Waits()
-_watchers: list[Watcher] = []
-
-
-def waiting_s() -> float:
-    return _process.waiting_s()
-
-
-def waited_s() -> float:
-    return _process.waited_s
-
-
-def watch(watcher: Watcher) -> Callable[[], None]:
-    """Tell ``watcher`` of all waits that last a while, several times a second. Returns what ends that."""
-    _watchers.append(watcher)
-    return lambda: _watchers.remove(watcher)
+_T = TypeVar("_T")
+_log = logging.getLogger("distroml.dataset")
+_jitter = random.SystemRandom()  # the global generator is seeded, and belongs to the user's code
+_check: ContextVar[Check | None] = ContextVar("check", default=None)
 
 
 @contextmanager
-def waiting(own: Waits) -> Iterator[Watcher]:
-    """Count a wait as a reader's ``own`` and as the process's. Yields what passes word of it on to the watchers."""
-    told: list[Watcher] = []
-
-    def tell(seconds: float, problem: str) -> None:
-        told[:] = _watchers
-        for watcher in told:
-            watcher(seconds, problem)
-
+def checking(check: Check) -> Iterator[None]:
+    """Have all waits of this thread call ``check``, also those within the user's code."""
+    before = _check.set(check)
     try:
-        with own.one(), _process.one():
-            yield tell
+        yield
     finally:
-        for watcher in told:
-            watcher(0.0, "")
+        _check.reset(before)
 
 
-def _begin_anew() -> None:
-    """The child of a fork has none of the threads that waited."""
-    global _process
-    _process = Waits()
+def announce_reader() -> None:
+    """Let the job's worker know that there are waits to be measured, even if none ever comes."""
+    tell_worker(time.monotonic(), is_over=True)
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+def wait_until(
+    has_come: Callable[[float], bool],
+    what: Callable[[], str],
+    problem: Callable[[], str],
+    check: Check | None = None,
+) -> None:
+    """Wait for what another thread fetches.
+
+    Args:
+        has_come: waits for at most so many seconds.
+        problem: what is known to be wrong with the store.
+
+    Raises:
+        DataAway: it has not come within ``AWAY_LIMIT_S``.
+    """
+    began_s, look_at_s, say_at_s = time.monotonic(), LOOK_S, SAY_AFTER_S
+    try:
+        while not has_come(LOOK_S):
+            if (waited_s := time.monotonic() - began_s) < look_at_s:
+                continue
+            look_at_s = waited_s + LOOK_S
+            for one in filter(None, (check, _check.get())):
+                one()
+            tell_worker(began_s, problem(), is_over=False)
+            told = f"{what()} for {waited_s:.0f} s. {problem()}".rstrip()
+            if waited_s >= AWAY_LIMIT_S:
+                raise DataAway(f"Gave up after waiting for {told}")
+            if waited_s >= say_at_s:
+                say_at_s += SAY_EVERY_S
+                _log.warning("Waiting for %s", told)
+    finally:
+        tell_worker(began_s, is_over=True)
+
+
+def retried(
+    call: Callable[[], _T], is_wanted: Callable[[], bool], note: Callable[[str], None]
+) -> _T:
+    """Call it until the store is not away, or the result no longer wanted. ``note`` is told of each failure."""
+    pause_s = FIRST_PAUSE_S
+    while is_wanted():
+        try:
+            return call()
+        except DataAway as away:
+            note(away.detail)
+        time.sleep(pause_s * _jitter.uniform(0.5, 1.0))
+        pause_s = min(MAX_PAUSE_S, 2 * pause_s)
+    raise DataAway("The dataset was closed while it was being read.")
+
+
+def patiently(call: Callable[[], _T], check: Check | None = None, what: str = "a dataset") -> _T:
+    """The result of ``call``, which is repeated while it raises ``DataAway``. Raises as ``wait_until``."""
+    result: Future[_T] = Future()
+    given_up, problem = threading.Event(), [""]
+
+    def work() -> None:
+        try:
+            result.set_result(retried(call, lambda: not given_up.is_set(), note))
+        except Exception as error:
+            result.set_exception(error)
+
+    def note(detail: str) -> None:
+        problem[0] = detail
+
+    start_thread(work)
+    try:
+        wait_until(lambda s: bool(wait([result], s).done), lambda: what, lambda: problem[0], check)
+    finally:
+        given_up.set()
+    return result.result()
+
+
+def start_thread(work: Callable[[], None]) -> None:
+    """As a daemon, since a store that stalls must not keep the program from ending."""
+    threading.Thread(target=work, name="dataset-fetch", daemon=True).start()
