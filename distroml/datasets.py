@@ -5,9 +5,18 @@ The log holds a few hundred bytes of each version. Its index, which lists files 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from itertools import chain
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+
+from distroml.errors import NotFound
+from distroml.misspelt import MAX_SHOWN
+from distroml.spec_errors import NAME_RULE
+from distroml.text.lookalikes import lookalike
 
 FormatName = Literal[
     "jsonl", "text", "csv", "parquet", "arrow", "webdataset", "mds", "tokens", "images"
@@ -15,6 +24,15 @@ FormatName = Literal[
 BUILT_IN: Final = ("synthetic", "digits", "text")
 """Names that no registered dataset can have."""
 MAX_PATTERNS = 32
+MAX_REFERENCE_CHARACTERS: Final = 73
+"""A name, ``@`` and nine digits."""
+MAX_LISTED: Final = 8
+"""Versions that a message names."""
+
+_LIKENESS: Final = 0.7
+_REFERENCE: Final = re.compile(
+    r"(?P<name>[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)(@(?P<version>[1-9][0-9]{0,8}))?\Z"
+)
 
 _Patterns = Annotated[
     tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=MAX_PATTERNS)
@@ -106,6 +124,19 @@ class Lanes(Struct, frozen=True, gc=False, kw_only=True):
     """How many chunks of a lane are mixed at a time."""
 
 
+class Pin(Struct, frozen=True, gc=False, kw_only=True):
+    """A ``PinnedDataset`` as a submission carries it; the state has the rest."""
+
+    name: str
+    version: int
+    lanes: Lanes
+    weight: float = 1.0
+
+    @property
+    def reference(self) -> str:
+        return f"{self.name}@{self.version}"
+
+
 class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
     """One of the datasets that a job trains on, as it was meant when the job was submitted."""
 
@@ -113,3 +144,107 @@ class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
     lanes: Lanes
     weight: float = 1.0
     """Its share of the samples, relative to the others of a mix."""
+
+    @property
+    def pin(self) -> Pin:
+        name, version = self.dataset.name, self.dataset.version
+        return Pin(name=name, version=version, lanes=self.lanes, weight=self.weight)
+
+
+class Shelf(Struct, frozen=True, gc=False, kw_only=True):
+    """The datasets of one project."""
+
+    versions: dict[str, tuple[DatasetVersion, ...]] = {}
+    """By name, the oldest first. A name that is here has at least one."""
+    numbers: dict[str, int] = {}
+    """By name: the highest version that it ever had, so that no number means two things."""
+
+    def all_versions(self) -> Iterator[DatasetVersion]:
+        return chain.from_iterable(self.versions.values())
+
+
+Shelves = Mapping[str, Shelf]
+"""By project."""
+
+
+class Reference(Struct, frozen=True, gc=False):
+    """How people name a dataset: ``wiki@3``, or ``wiki`` for its newest version."""
+
+    name: str
+    version: int | None = None
+
+
+def parse_reference(text: str) -> Reference | None:
+    """None for text that can mean no registered dataset."""
+    found = _REFERENCE.match(text)
+    if found is None or found["name"] in BUILT_IN:
+        return None
+    return Reference(found["name"], int(found["version"]) if found["version"] else None)
+
+
+def name_problem(name: str) -> str:
+    """Why no dataset can have this name, as a sentence; "" if one can."""
+    if name in BUILT_IN:
+        return f"'{name}' is the name of a built-in dataset; choose another."
+    if "@" in name:
+        return f"{name[:MAX_SHOWN]!r} has an '@'; give the name alone, since the cluster numbers the versions."
+    if parse_reference(name) is None:
+        return (
+            f"The name of a dataset is {NAME_RULE}; {name[:MAX_SHOWN]!r} is not.{lookalike(name)}"
+        )
+    return ""
+
+
+def versions_of(shelves: Shelves, project: str, name: str) -> tuple[DatasetVersion, ...]:
+    shelf = shelves.get(project)
+    return shelf.versions.get(name, ()) if shelf else ()
+
+
+def resolve(
+    shelves: Shelves, project: str, reference: str, before_index: int | None = None
+) -> DatasetVersion:
+    """The version that ``reference`` means in a project.
+
+    Args:
+        before_index: a name without a version means the newest one from before this place in the log.
+
+    Raises:
+        NotFound: says what there is instead.
+    """
+    wanted = parse_reference(reference)
+    versions = versions_of(shelves, project, wanted.name) if wanted else ()
+    if wanted is None or not versions:
+        raise NotFound(_unknown(shelves.get(project, Shelf()), project, reference))
+    for one in reversed(versions):
+        is_in_time = before_index is None or one.log_index < before_index
+        if one.version == wanted.version or (wanted.version is None and is_in_time):
+            return one
+    if wanted.version is None:
+        raise NotFound(
+            f"Dataset '{wanted.name}' has no version from before the job was submitted; name one, such as "
+            f"{versions[-1].reference}."
+        )
+    was_removed = wanted.version <= shelves[project].numbers[wanted.name]
+    raise NotFound(
+        f"{reference} {'was removed' if was_removed else 'does not exist'}; project '{project}' has "
+        f"{listed(versions)}."
+    )
+
+
+def listed(versions: Sequence[DatasetVersion]) -> str:
+    """The newest of them, for a message."""
+    more = len(versions) - MAX_LISTED
+    newest = ", ".join(one.reference for one in versions[-MAX_LISTED:])
+    return f"{newest} and {more} older" if more > 0 else newest
+
+
+def _unknown(shelf: Shelf, project: str, reference: str) -> str:
+    name, at, _ = reference[:MAX_SHOWN].partition("@")
+    if at and name in shelf.versions:
+        return f"{reference[:MAX_SHOWN]!r} names no version; project '{project}' has {listed(shelf.versions[name])}."
+    close = get_close_matches(name, (*shelf.versions, *BUILT_IN), n=1, cutoff=_LIKENESS)
+    perhaps = f" (perhaps {close[0]} was meant)" if close and close[0] != name else ""
+    return (
+        f"Project '{project}' has no dataset {name!r}{perhaps}. 'distroml dataset ls' lists those that it has, "
+        "'distroml dataset add' registers one."
+    )

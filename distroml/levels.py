@@ -19,7 +19,9 @@ import msgspec
 from msgspec import NODEFAULT, UNSET, Struct
 from msgspec.structs import FieldInfo, replace
 
+from distroml.datasets import BUILT_IN
 from distroml.errors import NotBuilt
+from distroml.spec_datasets import is_free_text
 
 if TYPE_CHECKING:
     from distroml.commands import AnyCommand
@@ -76,6 +78,10 @@ COMMANDS: Final[dict[str, int]] = {
     "LabelJob": 5,
     "PurgeJobs": 5,
     "RecordTracking": 5,
+    "StartDatasetTask": 7,
+    "FinishDatasetTask": 7,
+    "FailDatasetTask": 7,
+    "RemoveDataset": 7,
 }
 """Commands that are newer than the first level."""
 
@@ -154,7 +160,12 @@ FIELDS: Final[dict[str, int]] = {
     "Compression.ratio": 6,
     "Compression.copy_every_n_steps": 6,
     "Generation.owners": 7,
+    "Generation.homes": 7,
     "Job.datasets": 7,
+    "SubmitJob.datasets": 7,
+    "ClusterState.datasets": 7,
+    "ClusterState.roster": 7,
+    "ClusterState.dataset_tasks": 7,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 
@@ -167,6 +178,7 @@ VALUES: Final[dict[str, tuple[int, tuple[object, ...]]]] = {
     "distributed.strategy": (6, ("data_parallel",)),
     "resources.gpus_per_worker": (6, (0,)),
     "compression.enabled": (6, (False,)),
+    "dataset": (7, BUILT_IN),
 }
 """Fields of a specification to which a level brought further values, and the values that they could have before it. Older
 nodes would read the new ones and ignore them."""
@@ -186,7 +198,8 @@ def as_of(level: int, value: _T) -> _T:
 
 def beyond(level: int, spec: JobSpec) -> str | None:
     """Dotted path of the first field of a specification that is set and newer than ``level``; None: there is none."""
-    return next(_set_beyond(level, spec, ""), None)
+    newer = _set_beyond(level, spec, "")
+    return next((name for name in newer if name != "dataset" or not is_free_text(spec)), None)
 
 
 def sparing(spec: JobSpec) -> JobSpec:

@@ -22,6 +22,7 @@ from distroml.spec_checks import Option as Option
 from distroml.spec_checks import check as check
 from distroml.spec_checks import option_value as option_value
 from distroml.spec_checks import value_types
+from distroml.spec_datasets import DatasetChoice
 from distroml.spec_errors import (
     MAX_OPTION_CHARACTERS,
     NAME_RULE,
@@ -301,9 +302,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     model_options: Annotated[
         Options, Meta(description="options of the model, or of your own program")
     ] = {}
-    dataset: Annotated[str, Meta(max_length=63, description="synthetic, digits or text")] = (
-        "synthetic"
-    )
+    dataset: DatasetChoice = "synthetic"
     dataset_options: Annotated[
         Options, Meta(description="options of the dataset, or of your own program")
     ] = {}

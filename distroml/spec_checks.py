@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.misspelt import MAX_SHOWN, field_types, meant
+from distroml.spec_datasets import check_dataset, check_transform, dataset_text, is_built_in
 from distroml.spec_scripts import check_script
 from distroml.spec_strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
 from distroml.store_urls import parse_store
@@ -35,7 +36,6 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "precision": (("fp32", "bf16", "fp16"), ()),
     "checkpointing.compression": (("none", "zstd"), ()),
     "model": (("mlp", "cnn", "transformer"), ()),
-    "dataset": (("synthetic", "digits", "text"), ()),
 }
 # which built-in models can read which built-in datasets
 _READS: dict[str, tuple[str, ...]] = {
@@ -52,6 +52,9 @@ class Option(Struct, frozen=True, gc=False):
     low: float | None = None
     high: float | None = None
 
+
+REGISTERED = "(registered)"
+"""Stands for every registered dataset in ``DATASET_OPTIONS``."""
 
 MODEL_OPTIONS: dict[str, dict[str, Option]] = {
     "mlp": {"hidden": Option(128, 1, 65_536), "layers": Option(2, 1, 64)},
@@ -76,7 +79,18 @@ DATASET_OPTIONS: dict[str, dict[str, Option]] = {
         "max_bytes": Option(1_048_576, 1024, 1_073_741_824),
         "holdout": Option(0.05, 0.01, 0.9),
     },
+    REGISTERED: {
+        "transform": Option(""),
+        "inputs": Option(""),
+        "targets": Option(""),
+        "evaluate_on": Option(""),
+        "classes": Option(0, 0, 65_536),
+        "side": Option(32, 1, 1024),
+        "vocabulary": Option(0, 0, 2**24),
+    },
 }
+_ONLY_FOR = {"classes": ("mlp", "cnn"), "side": ("mlp", "cnn"), "vocabulary": ("transformer",)}
+"""Options of registered datasets that not all built-in models read."""
 
 
 _OPTION_TYPES: dict[str, type] = {
@@ -103,10 +117,11 @@ def check(spec: JobSpec) -> None:
     check_tracking(spec.tracking)
     _check_backend(spec)
     for path, (available, planned) in _CHOICES.items():
-        if spec.entrypoint is not None and path in ("model", "dataset"):
+        if spec.entrypoint is not None and path == "model":
             continue
         if (value := _value_at(spec, path)) is not None:
             _check_choice(path, value, available, planned)
+    check_dataset(spec)
     check_strategy(spec)
     if spec.script is not None:
         _check_store(spec)
@@ -140,16 +155,21 @@ def check(spec: JobSpec) -> None:
                 field="entrypoint",
             )
         return
-    if spec.dataset not in _READS[spec.model]:
+    _check_built_in_model(spec)
+
+
+def _check_built_in_model(spec: JobSpec) -> None:
+    if is_built_in(spec.dataset) and spec.dataset not in _READS[spec.model]:
         raise InvalidSpec(
             f"model '{spec.model}' cannot read dataset '{spec.dataset}'; "
             f"it reads: {', '.join(_READS[spec.model])}.",
             field="dataset",
         )
     _check_options("model_options", spec.model, spec.model_options, MODEL_OPTIONS[spec.model])
-    _check_options(
-        "dataset_options", spec.dataset, spec.dataset_options, DATASET_OPTIONS[spec.dataset]
-    )
+    owner = dataset_text(spec.dataset)
+    _check_options("dataset_options", owner, spec.dataset_options, dataset_options_of(spec))
+    if transform := spec.dataset_options.get("transform"):
+        check_transform(transform, "dataset_options.transform")
     if spec.model == "transformer":
         width, heads = (option_value(spec, "model", name) for name in ("width", "heads"))
         if int(width) % int(heads):
@@ -196,12 +216,20 @@ def _check_batch(spec: JobSpec) -> None:
         )
 
 
+def dataset_options_of(spec: JobSpec) -> dict[str, Option]:
+    """The options that the dataset of a built-in model has."""
+    if is_built_in(spec.dataset):
+        return DATASET_OPTIONS[str(spec.dataset)]
+    options = DATASET_OPTIONS[REGISTERED].items()
+    return {name: one for name, one in options if spec.model in _ONLY_FOR.get(name, (spec.model,))}
+
+
 def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | str:
     """The value of a built-in option of ``part`` ('model' or 'dataset'), default filled in."""
     given, table = (
         (spec.model_options, MODEL_OPTIONS[spec.model])
         if part == "model"
-        else (spec.dataset_options, DATASET_OPTIONS[spec.dataset])
+        else (spec.dataset_options, dataset_options_of(spec))
     )
     return given.get(name, table[name].default)
 

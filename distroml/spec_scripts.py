@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.errors import InvalidSpec
+from distroml.spec_datasets import is_built_in
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -99,6 +100,8 @@ def check_script(spec: JobSpec) -> None:
             field="environment",
         )
     for path in _changed(spec, default, ""):
+        if path == "dataset" and not is_built_in(spec.dataset):
+            continue  # what ``distroml.dataset()`` gives the script
         if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _PARTS:
             raise InvalidSpec(_unheeded(path), field=path)
 

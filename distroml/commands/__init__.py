@@ -26,6 +26,7 @@ from distroml.commands.checkpoints import (
     RetireCheckpoints,
 )
 from distroml.commands.cluster import ClusterCommand, RaiseLevel, RegisterNode, SetNodeStatus
+from distroml.commands.datasets import DatasetCommand
 from distroml.commands.generations import (
     FailGeneration,
     Failure,
@@ -107,6 +108,7 @@ AnyCommand = (
     | WebhookCommand
     | HousekeepingCommand
     | WorkerGroupCommand
+    | DatasetCommand
     | RecordTracking
 )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from distroml.commands.base import Write
+from distroml.datasets import Pin
 from distroml.spec import JobSpec
 
 
@@ -16,6 +17,8 @@ class SubmitJob(Write, frozen=True, gc=False, kw_only=True):
     """Size of ``spec.code``, which counts against the project's quota."""
     traceparent: str = ""
     """The span of the request, if it is traced."""
+    datasets: tuple[Pin, ...] = ()
+    """What ``spec.dataset`` meant at the proposer, which chooses the lanes: the log must not depend on how that is done."""
 
 
 class CancelJob(Write, frozen=True, gc=False, kw_only=True):

@@ -20,6 +20,7 @@ from distroml.consensus.handlers import (
     accounts,
     checkpoints,
     cluster,
+    datasets,
     folders,
     generations,
     housekeeping,
@@ -91,7 +92,7 @@ def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
     except Refused as refusal:
         return Applied(_count(state, refusal.slug), Outcome(index, refusal.slug, refusal.detail))
     outcome = Outcome(index, job_id=change.job_id, job_ids=change.job_ids)
-    changed = webhooks.announced(state, context, change)
+    changed = webhooks.announced(state, context, datasets.followed(context, change))
     return Applied(_keep_key(changed, command, outcome), outcome, change.events)
 
 
@@ -155,4 +156,5 @@ _HANDLERS: Final[Handlers] = {
     **webhooks.HANDLERS,
     **housekeeping.HANDLERS,
     **tracking.HANDLERS,
+    **datasets.HANDLERS,
 }

@@ -17,8 +17,11 @@ from distroml import levels
 from distroml.accounts import Accounts
 from distroml.commands import Outcome
 from distroml.consensus.audit import Audit
+from distroml.datasets import Shelf
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
+from distroml.model.dataset_tasks import DatasetTask
+from distroml.model.roster import Roster
 from distroml.model.timesheets import ProjectTotals
 from distroml.projects import DEFAULT_PROJECT, Project
 from distroml.webhooks import Notifications
@@ -84,6 +87,12 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By node: how many failures of jobs began there."""
     uid: str = ""
     """Random, unlike the setting ``cluster_id``: tells clusters apart in one database. Empty until one is used."""
+    datasets: dict[str, Shelf] = {}
+    """By project."""
+    dataset_tasks: dict[str, DatasetTask] = {}
+    """By the id of their job. That of a running task is in ``jobs``."""
+    roster: Roster = Roster()
+    """The hosts that the files of datasets are placed on."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

@@ -20,12 +20,13 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
 from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import ClusterState
+from distroml.datasets import DatasetVersion
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.group_waits import GroupWaits
 from distroml.http.limits import HttpSettings
@@ -40,6 +41,10 @@ from distroml.runtime.checkpoint.examination import FileCheck, Survey
 from distroml.runtime.checkpoint.manifest import Manifest
 from distroml.runtime.history.newest import Newest
 from distroml.trees import Entry, Tree
+
+if TYPE_CHECKING:  # a node without slots may have no numpy
+    from distroml.runtime.datasets.index import Index
+    from distroml.runtime.datasets.stores.interface import Supply
 
 
 class RaftView(Protocol):
@@ -221,6 +226,16 @@ class JobFiles(Protocol):
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]: ...
 
 
+class Datasets(Protocol):
+    """The contents of registered datasets. Reading an index raises ``FilesAway``, ``FilesLost`` and ``NotBuilt``."""
+
+    async def index(self, version: DatasetVersion) -> Index: ...
+    async def encoded(self, version: DatasetVersion) -> bytes: ...
+    def supply(self, version: DatasetVersion) -> Supply:
+        """Its chunks; a fetch blocks."""
+        ...
+
+
 class Archive(Protocol):
     """The cluster's runs in the database. Raises ``Unavailable``."""
 
@@ -251,6 +266,8 @@ class Services(Protocol):
     def uploads(self) -> Uploads: ...
     @property
     def job_files(self) -> JobFiles: ...
+    @property
+    def datasets(self) -> Datasets: ...
     @property
     def archive(self) -> Archive | None: ...
     @property

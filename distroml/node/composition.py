@@ -34,6 +34,7 @@ from distroml.http.experiments.params import params_of
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
 from distroml.node.checkpoint_files import CheckpointFiles
+from distroml.node.datasets import NodeDatasets
 from distroml.node.isolating import isolate
 from distroml.node.parts import Parts
 from distroml.node.registration import Registration
@@ -180,6 +181,14 @@ class Composition:
             leads=lambda: self.raft.is_leader,
             confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
         )
+        self.datasets = NodeDatasets(
+            config,
+            blobs=self.blobs,
+            state=lambda: self.replica.state,
+            current=lambda: self.registration.done,
+            leader=lambda: self.raft.leader,
+            propose=self.proposer.propose,
+        )
         self.doors = Doors(
             node=config.name,
             incarnation=incarnation,
@@ -279,6 +288,7 @@ class Composition:
                 files=self.files,
                 copies=self.copies,
                 blobs=self.blobs,
+                datasets=self.datasets,
                 reporter=self.reporter,
                 barriers=self.barriers,
                 heartbeats=self.heartbeats,
@@ -349,6 +359,7 @@ class Composition:
         self.barriers.on_applied()
         self.copies.for_workers.on_applied()
         self.blobs.on_applied(outcome.job_id)
+        self.datasets.finisher.on_applied(outcome.job_id)
         if superseded := self.registration.superseded():
             self._break(superseded)
         if self.registration.done and entry is None:

@@ -117,6 +117,7 @@ class Node(Composition):
             asyncio.create_task(self.heartbeats.run(), name="heartbeats"),
             asyncio.create_task(self.accounts.run(), name="accounts"),
             asyncio.create_task(self.tracking.run(), name="tracking"),
+            asyncio.create_task(self.datasets.finisher.run(), name="datasets"),
         )
         for loop in loops:
             stack.callback(loop.cancel)

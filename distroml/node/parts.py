@@ -14,6 +14,7 @@ from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft import RaftNode
 from distroml.consensus.replica import Replica
 from distroml.node.checkpoint_files import CheckpointFiles
+from distroml.node.datasets import NodeDatasets
 from distroml.runtime.agent.barrier_wire import BarrierWire
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter
@@ -52,6 +53,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     files: CheckpointFiles
     copies: Copies
     blobs: Blobs
+    datasets: NodeDatasets
     reporter: Reporter
     barriers: BarrierWire
     heartbeats: Heartbeats

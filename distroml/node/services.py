@@ -46,6 +46,7 @@ class NodeServices:
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
+        self.datasets = parts.datasets
         chosen = parts.config.settings
         settings = HttpSettings(
             token_rate_per_s=chosen.token_rate_limit,

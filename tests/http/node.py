@@ -181,6 +181,7 @@ class MemoryNode:
         """What a test gives it that looks at files of checkpoints."""
         self.uploads: Any = None
         self.archive: Any = None
+        self.datasets: Any = None
         self.job_files = JobFiles(cast(Any, None))
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml import levels
 from distroml.accounts import ALL_PROJECTS
 from distroml.commands import Entry, Outcome, Requested, SetNodeStatus
+from distroml.commands.datasets import StartDatasetTask
 from distroml.consensus.audit import OK, REMOVED, AuditRecord
 from distroml.consensus.state import ClusterState
 
@@ -57,6 +58,8 @@ def audited(
 def _action(command: Requested) -> str:
     if isinstance(command, SetNodeStatus) and command.drained is not None:
         return "drain-node" if command.drained else "undrain-node"
+    if isinstance(command, StartDatasetTask):
+        return f"{command.order.kind}-dataset"
     return _hyphenated(type(command).__name__)
 
 
@@ -77,6 +80,8 @@ def _targets(state: ClusterState, command: Requested, outcome: Outcome) -> dict[
 
 
 def _target(command: Requested) -> str:
+    if isinstance(command, StartDatasetTask):
+        return f"{command.order.name} {command.job_id}"
     subject = getattr(command, "webhook", command)
     named = (getattr(subject, field, None) for field in _TARGET_FIELDS)
     return next((str(one) for one in named if one), "")

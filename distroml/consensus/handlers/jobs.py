@@ -22,6 +22,7 @@ from distroml.consensus.handlers.change import (
     told,
     without_jobs,
 )
+from distroml.consensus.handlers.pins import pinned
 from distroml.consensus.state import MAX_JOBS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
 from distroml.spec import JobSpec
@@ -30,7 +31,8 @@ from distroml.tracking import Progress, targets_of
 S = JobStatus
 
 
-def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> Change:
+def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> Change:
+    """The state with the job in its queue."""
     if command.job_id in state.jobs:
         raise Refused("conflict", f"job '{command.job_id}' exists already")
     check_submission(state, command.spec, command.code_bytes)
@@ -45,6 +47,7 @@ def _submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> 
         submit_index=context.index,
         change_index=context.index,
         initial=_initial(state, command.spec),
+        datasets=pinned(state, command),
         trackers=dict.fromkeys(targets_of(command.spec.tracking), Progress()),
     )
     if state.level >= 5:
@@ -187,7 +190,7 @@ def _remove_job(state: ClusterState, context: Context, command: c.RemoveJob) -> 
 
 
 HANDLERS: Final[Handlers] = {
-    c.SubmitJob: _submit_job,
+    c.SubmitJob: submit_job,
     c.CancelJob: _cancel_job,
     c.StopJob: _stop_job,
     c.StopRecovering: _stop_recovering,

@@ -1,4 +1,4 @@
-"""What a specification may refer to outside of itself: another job, a store, code. Pure.
+"""What a specification may refer to outside of itself: another job, a store, data, code. Pure.
 
 Nodes follow these references with their own rights, so each has to stay within what the caller may reach.
 """
@@ -12,7 +12,7 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import PermissionDenied
 from distroml.runtime.blobs.possession import Sender
 from distroml.spec import JobSpec
-from distroml.store_urls import LOCAL, StoreUrl, parse_store
+from distroml.store_urls import LOCAL, is_within, parse_data_url, parse_store
 
 MAX_SHOWN = 5
 """Jobs that a refusal names."""
@@ -58,7 +58,7 @@ def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
         return
     project, wanted = state.project(spec.project), parse_store(spec.checkpointing.store, _STORE)
     allowed = project.stores if project else ()
-    if not any(_is_within(wanted, parse_store(one, _STORE)) for one in allowed):
+    if not any(is_within(wanted, parse_store(one, _STORE)) for one in allowed):
         raise PermissionDenied(
             f"{_STORE}: project '{spec.project}' may use {', '.join((LOCAL, *allowed))}. An administrator "
             "of the cluster can give it other stores.",
@@ -66,12 +66,19 @@ def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
         )
 
 
-def _is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
-    """Options count too: another endpoint is another server, and would be sent the node's credentials."""
-    below, above = (f"{one.place}/{one.prefix}".rstrip("/") + "/" for one in (inner, outer))
-    return (inner.scheme, inner.options) == (outer.scheme, outer.options) and below.startswith(
-        above
-    )
+def check_place(caller: Caller, state: ClusterState, project: str, url: str, field: str) -> None:
+    """As ``check_store``, for the place of a dataset."""
+    if caller.may(Role.ADMIN, ALL_PROJECTS):
+        return
+    found, wanted = state.project(project), parse_data_url(url, field)
+    allowed = [one for one in (found.stores if found else ()) if one != LOCAL]
+    if not any(is_within(wanted, parse_data_url(one, field)) for one in allowed):
+        has = f"may have datasets in {', '.join(allowed)}" if allowed else "has no stores"
+        raise PermissionDenied(
+            f"{field}: project '{project}' {has}, so {url} is out of its reach. An administrator of the cluster can "
+            "give it other stores, or register the dataset for it.",
+            field=field,
+        )
 
 
 def sender_of(caller: Caller, state: ClusterState) -> Sender | None:

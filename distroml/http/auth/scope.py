@@ -51,6 +51,10 @@ class ScopedServices:
         fields = asdict(whole)
         fields["jobs"] = _Filtered(whole.jobs, lambda _, job: job.spec.project in roles)
         fields["projects"] = _Filtered(whole.projects, lambda name, _: name in roles)
+        fields["datasets"] = _Filtered(whole.datasets, lambda name, _: name in roles)
+        fields["dataset_tasks"] = _Filtered(
+            whole.dataset_tasks, lambda _, one: one.project in roles
+        )
         return _ScopedState(**fields, cluster_slots_used=whole.slots_used)
 
     def job(self, job_id: str) -> Job | None:

@@ -65,7 +65,7 @@ class Run:
 
     @cached_property
     def _params(self) -> dict[str, Value]:
-        return params_of(self.job.spec)
+        return params_of(self.job.spec, self.job.datasets)
 
 
 def needs_history(job: Job, metrics: Iterable[str]) -> bool:

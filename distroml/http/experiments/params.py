@@ -11,8 +11,11 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from distroml.datasets import PinnedDataset
 from distroml.launchers import python_command
-from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec
+from distroml.spec import MODEL_OPTIONS, JobSpec
+from distroml.spec_checks import dataset_options_of
+from distroml.spec_datasets import Mix, dataset_text
 
 Value = bool | int | float | str
 
@@ -29,9 +32,16 @@ _QUOTING = re.compile(r"""['"\\]""")
 _SWITCHES = {"true": True, "false": False}
 
 
-def params_of(spec: JobSpec) -> dict[str, Value]:
-    """What may tell this run from others. Defaults count, so that runs which left them out compare with those which did not."""
+def params_of(spec: JobSpec, datasets: Sequence[PinnedDataset] = ()) -> dict[str, Value]:
+    """What may tell this run from others. Defaults count, so that runs which left them out compare with those which did not.
+
+    Args:
+        datasets: what the job has pinned. The same name may have meant another version in another run.
+    """
     params = _of_script(spec.script) if spec.script else _of_adapter(spec)
+    if datasets:
+        weights = {one.dataset.reference: one.weight for one in datasets}
+        params["dataset"] = dataset_text(Mix(weights) if len(weights) > 1 else next(iter(weights)))
     params |= {name.replace("-", "_"): value for name, value in spec.params.items()}
     params |= {f"env.{name}": typed(str(value)) for name, value in spec.env.items()}
     # Many scripts have a --workers of their own, for loading data.
@@ -51,13 +61,13 @@ def typed(text: str) -> Value:
 def _of_adapter(spec: JobSpec) -> dict[str, Value]:
     params: dict[str, Any] = {"entrypoint": spec.entrypoint}
     for part, name, given, known in (
-        ("model", spec.model, spec.model_options, MODEL_OPTIONS),
-        ("dataset", spec.dataset, spec.dataset_options, DATASET_OPTIONS),
+        ("model", spec.model, spec.model_options, MODEL_OPTIONS.get(spec.model, {})),
+        ("dataset", dataset_text(spec.dataset), spec.dataset_options, dataset_options_of(spec)),
     ):
         options = given
         if spec.entrypoint is None:
             params[part] = name
-            options = {option: one.default for option, one in known.get(name, {}).items()} | given
+            options = {option: one.default for option, one in known.items()} | given
         params |= {f"{part}_options.{option}": value for option, value in options.items()}
     params |= asdict(spec.hyperparameters) | asdict(spec.distributed)
     params |= {"steps": spec.steps, "seed": spec.seed, "precision": spec.precision}

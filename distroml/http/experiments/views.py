@@ -82,7 +82,7 @@ _OF_JOB_VIEW = [name for name in RunView.__struct_fields__ if name in JobView.__
 def run_view(job: Job, view: JobView) -> RunView:
     """The run of a job."""
     shared = {name: getattr(view, name) for name in _OF_JOB_VIEW}
-    return RunView(**shared, duration_s=duration_s(job), params=params_of(job.spec))
+    return RunView(**shared, duration_s=duration_s(job), params=params_of(job.spec, job.datasets))
 
 
 def run_detail(job: Job, run: RunView, entries: Sequence[Entry], problem: str | None) -> RunDetail:

@@ -18,7 +18,9 @@ from msgspec.structs import replace
 from distroml import levels
 from distroml.accounts import Role
 from distroml.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering, SubmitJob
+from distroml.commands.datasets import StartDatasetTask
 from distroml.consensus.state import ClusterState
+from distroml.datasets import Pin
 from distroml.errors import (
     CodeMissing,
     Conflict,
@@ -34,6 +36,7 @@ from distroml.http import limits
 from distroml.http.auth.references import check_store, sender_of, with_origin
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
+from distroml.http.pinning import pins_for
 from distroml.http.routes.webhooks import check_receiver
 from distroml.http.server.connections import JsonResponse
 from distroml.http.server.observing import REQUEST_SPAN
@@ -52,6 +55,7 @@ from distroml.model import STOPPED, Job, JobStatus
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.tracking.permissions import check_target
 from distroml.spec import JobSpec, parse_spec
+from distroml.spec_datasets import is_built_in
 from distroml.spec_errors import plain_document
 from distroml.tracking import targets_of
 
@@ -116,7 +120,11 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
         sender = sender_of(call.caller, state)
         uploads, replicas = call.services.uploads, spec.checkpointing.replicas
         command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
+    pins, unpinned = await _pins(call, named)
+    command = replace(command, datasets=pins)
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
+    if unpinned and outcome.error == InvalidSpec.slug:
+        raise unpinned
     if unknown and outcome.error == InvalidSpec.slug:
         raise InvalidSpec(unknown, field="init_from.job")
     accepted(outcome)
@@ -127,6 +135,27 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
     response = await job_response(call, job, status=201, outcome=outcome)
     response.headers["Location"] = f"{call.request.path}/{job_id}"
     return response
+
+
+async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
+    """The versions that ``dataset`` means, or why it means none.
+
+    Without its pins the log refuses the job. Only then is the error reported, since for a retry the log has the first outcome.
+    """
+    services = call.services
+    if is_built_in(spec.dataset):
+        return (), None
+    if not levels.knows(services.state().level, StartDatasetTask):
+        if isinstance(spec.dataset, str) and "@" not in spec.dataset:
+            pins_for(services.state(), spec)  # raises for a built-in name that is misspelt
+        return (), None
+    # The newest version may have been committed at another node a moment ago.
+    await services.read_barrier(call.settings.write_timeout_s)
+    try:
+        pinned = pins_for(services.state(), spec)
+    except InvalidSpec as error:
+        return (), error
+    return tuple(one.pin for one in pinned), None
 
 
 def _names_project(request: web.Request, body: bytes) -> bool:

@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 from distroml import levels, tracking
 from distroml.http.services import ObservedNode
 from distroml.http.views.layouts import LayoutView, layout_view
+from distroml.http.views.pins import PinView, pin_views
 from distroml.model import (
     ASSIGNED,
     WAITING,
@@ -81,6 +82,12 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     standby: Annotated[
         Standby | None, Meta(description="what takes over from a script; null where nothing does")
     ] = None
+    data_waiting_s: Annotated[
+        float, Meta(description="for how long it has been waiting for a registered dataset")
+    ] = 0.0
+    data_problem: Annotated[
+        str, Meta(description="why that dataset's store is away; empty if it is only slow")
+    ] = ""
 
 
 class GenerationView(Struct, frozen=True, kw_only=True):
@@ -194,6 +201,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     layout: Annotated[
         LayoutView | None, Meta(description="null for data_parallel without compression")
     ] = None
+    datasets: Annotated[
+        list[PinView], Meta(description="the registered datasets that it trains on")
+    ] = []
     spec: JobSpec
 
 
@@ -279,6 +289,7 @@ def job_view(
         trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         layout=layout_view(job),
+        datasets=pin_views(job),
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
     )
@@ -389,6 +400,8 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
                 timing=fact.timing if fact else None,
                 worker_pid=fact.pid if fact else None,
                 standby=fact.standby if fact else None,
+                data_waiting_s=fact.data_waiting_s if fact else 0.0,
+                data_problem=fact.data_problem if fact else "",
             )
         )
     return views

@@ -87,7 +87,9 @@ class Collector:
         if listing := await disk.run(disk.blobs.listing):
             await self._confirm()
         await self._export_forgotten()
-        trees, superseded = self._roots.look(self._state().jobs.values(), self._monotonic())
+        state = self._state()
+        trees, superseded = self._roots.look(state.jobs.values(), self._monotonic())
+        trees.update(roots.indexes_of(state))
         trees = await disk.run(lambda: set(filter(disk.blobs.has, trees)))
         if trees != self._marked[0]:
             self._marked = (trees, await disk.blobs_of(trees))

@@ -1,18 +1,22 @@
-"""Which trees are needed: those that jobs name, and those on their way to that. Pure."""
+"""Which trees are needed: those that jobs and datasets name, and those on their way to that. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from itertools import chain
 
 from msgspec import Struct
 
 from distroml import trees
+from distroml.consensus.state import ClusterState
 from distroml.model import Job
 from distroml.runtime.replicas.placement import DEFAULT_COPIES
 from distroml.store_urls import LOCAL
 
 LEASE_S = 3600.0
 """How long a tree that was sent or copied waits for the job that names it."""
+INDEX_COPIES = 3
+"""An index is small, and to make it again means reading the whole dataset."""
 MAX_LEASES = 4096
 """Beyond these the oldest one ends; its blobs still have their grace."""
 
@@ -33,6 +37,17 @@ def code_root(tree: str, replicas: int | None = None) -> Root:
 
 def folder_root(tree: str, job: Job) -> Root:
     return Root(tree, job.run_id, job.spec.checkpointing.replicas or DEFAULT_COPIES)
+
+
+def index_root(tree: str) -> Root:
+    return Root(tree, tree, INDEX_COPIES)
+
+
+def indexes_of(state: ClusterState) -> list[str]:
+    """The indexes of all datasets. That of a removed one stays while a job has it: it tells where its checkpoints stand."""
+    registered = (one for shelf in state.datasets.values() for one in shelf.all_versions())
+    pinned = (one.dataset for job in state.jobs.values() for one in job.datasets)
+    return list(dict.fromkeys(one.index for one in chain(registered, pinned)))
 
 
 def code_of(job: Job) -> tuple[str, ...]:

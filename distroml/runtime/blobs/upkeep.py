@@ -1,4 +1,4 @@
-"""The leader's repair of code and folders: lost copies are made again, as for checkpoints."""
+"""The leader's repair of code, folders and indexes: lost copies are made again, as for checkpoints."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ class TreeUpkeep(Rounds[Root]):
 
     def _items(self, state: ClusterState) -> dict[str, Root]:
         found = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
+        found |= {tree: roots.index_root(tree) for tree in roots.indexes_of(state)}
         # Running scripts have new trees in every round, and would never leave a turn to jobs that have ended.
         self._backwards = not self._backwards
         return dict(reversed(found.items())) if self._backwards else found

@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
+from distroml.datasets import PinnedDataset
 from distroml.errors import PermissionDenied
 from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT
@@ -31,7 +32,10 @@ class Sinks:
     """Those of one node."""
 
     def __init__(
-        self, node: str, secrets_dir: Path, params_of: Callable[[JobSpec], Params]
+        self,
+        node: str,
+        secrets_dir: Path,
+        params_of: Callable[[JobSpec, tuple[PinnedDataset, ...]], Params],
     ) -> None:
         self._node, self._secrets_dir, self._params_of = node, secrets_dir, params_of
         self._threads = StoreThreads("tensorboard", THREADS_PER_PROJECT)
@@ -44,7 +48,7 @@ class Sinks:
         """Raises TrackerError where a permission or the secret is missing."""
         target = targets_of(job.spec.tracking)[tracker]
         # People put tokens into variables, and a tracker has other readers than the project.
-        params = self._params_of(replace(job.spec, env={}))
+        params = self._params_of(replace(job.spec, env={}), job.datasets)
         try:
             check_target(state, job.project, tracker, target)
         except PermissionDenied as error:

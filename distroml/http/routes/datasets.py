@@ -1,0 +1,193 @@
+"""Registered datasets: list, look at, remove. ``dataset_tasks`` makes them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.accounts import Role
+from distroml.commands.datasets import RemoveDataset
+from distroml.datasets import MAX_REFERENCE_CHARACTERS, DatasetVersion, resolve
+from distroml.errors import FilesAway, FilesLost, NotBuilt, NotFound, Unavailable
+from distroml.http import limits
+from distroml.http.limits import Query, Read
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views import datasets as views
+from distroml.http.writes import proposed, replayed, write_fields
+
+CATCH_UP_S: Final = 1.0
+"""How long a read waits to learn whether a name that this node does not know was registered a moment ago."""
+INDEX_TYPE: Final = "application/octet-stream"
+
+_Reference = Annotated[
+    str,
+    Meta(
+        max_length=MAX_REFERENCE_CHARACTERS,
+        description="a version, such as wiki@3, or a name alone for its newest version",
+    ),
+]
+_Project = Annotated[
+    str, Meta(max_length=63, description="default: the only one that you have, else 'default'")
+]
+DATASET_PARAMETERS: Final = {"name": _Reference}
+READ_ERRORS: Final = (NotFound, FilesAway, FilesLost, NotBuilt)
+"""Of a route that finds a version and reads its index."""
+
+
+class DatasetQuery(Read, frozen=True, kw_only=True):
+    """Parameters of a read of one dataset."""
+
+    project: _Project | None = None
+
+
+class ListQuery(Read, frozen=True, kw_only=True):
+    """Parameters of the list of datasets."""
+
+    project: Annotated[str, Meta(max_length=63, description="default: all of yours")] | None = None
+    name: Annotated[str, Meta(max_length=63, description="only those of this name")] | None = None
+
+
+class WriteQuery(Query, frozen=True, kw_only=True):
+    """Parameters of a write that names a dataset in its path."""
+
+    project: _Project | None = None
+
+
+class RemoveQuery(WriteQuery, frozen=True, kw_only=True):
+    """Parameters of a removal."""
+
+    all: Annotated[bool, Meta(description="a name without a version means all of its versions")] = (
+        False
+    )
+
+
+async def version_of(call: Call) -> DatasetVersion:
+    """The version that the path's ``{name}`` means, in the project of the query.
+
+    Raises:
+        NotFound: there is no such version or project for this caller.
+    """
+    with contextlib.suppress(NotFound):
+        return named_version(call, Role.READ)
+    with contextlib.suppress(Unavailable):  # then what is known here has to do
+        await call.services.read_barrier(CATCH_UP_S)
+    return named_version(call, Role.READ)
+
+
+def named_version(call: Call, role: Role) -> DatasetVersion:
+    """As ``version_of``, by what this node knows now, for a caller who needs ``role`` in its project."""
+    project = project_of(call, role, call.request.query.get("project"))
+    return resolve(call.services.state().datasets, project, call.request.match_info["name"])
+
+
+async def list_datasets(call: Call, query: ListQuery) -> web.StreamResponse:
+    """The versions and tasks of the caller's projects."""
+    state = call.services.state()
+    if query.project is not None:
+        project_of(call, Role.READ, query.project)
+    datasets: list[views.DatasetView] = []
+    for project in sorted(name for name in state.datasets if query.project in (None, name)):
+        await asyncio.sleep(0)  # a project may have thousands of versions
+        for name, versions in sorted(state.datasets[project].versions.items()):
+            if query.name in (None, name):
+                datasets += map(views.dataset_view, versions)
+    tasks = [
+        views.task_view(one)
+        for one in sorted(state.dataset_tasks.values(), key=lambda one: -one.created_at)
+        if query.project in (None, one.project) and query.name in (None, one.order.name)
+    ]
+    response = json_response(views.DatasetList(datasets=datasets, tasks=tasks))
+    response.headers[limits.INDEX_HEADER] = str(state.index)
+    return response
+
+
+async def get_dataset(call: Call, query: DatasetQuery) -> web.StreamResponse:
+    """One version, with its fields and what was left out of it."""
+    version = await version_of(call)
+    index = await call.services.datasets.index(version)
+    return json_response(views.dataset_details(version, index.summary))
+
+
+async def get_index(call: Call, query: DatasetQuery) -> web.StreamResponse:
+    """The index, with which a program outside of the cluster reads the files itself."""
+    encoded = await call.services.datasets.encoded(await version_of(call))
+    return web.Response(body=encoded, content_type=INDEX_TYPE)
+
+
+async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
+    """Forget a version that no active job uses. Its files stay where they are."""
+    await limits.read_nothing(call.request, call.settings)
+    command = RemoveDataset(
+        **write_fields(call),
+        project=await project_to_write(call, query.project),
+        name=call.request.match_info["name"][: MAX_REFERENCE_CHARACTERS + 1],
+        all_versions=query.all,
+    )
+    return web.Response(status=204, headers=replayed(await proposed(call, command)))
+
+
+async def project_to_write(call: Call, named: str | None) -> str:
+    """As ``project_of``, also for a project that was made at another node a moment ago."""
+    if named is not None and call.services.state().project(named) is None:
+        await call.services.read_barrier(call.settings.write_timeout_s)
+    return project_of(call, Role.SUBMIT, named)
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/datasets",
+        name="listDatasets",
+        summary="List registered datasets, and the tasks that make them",
+        tag="datasets",
+        access=Access.READ,
+        handler=list_datasets,
+        query=ListQuery,
+        answers=(Answer(200, "Versions and tasks", views.DatasetList),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="GET",
+        path="/api/datasets/{name}",
+        name="getDataset",
+        summary="Look at a version of a dataset",
+        tag="datasets",
+        access=Access.READ,
+        handler=get_dataset,
+        parameters=DATASET_PARAMETERS,
+        query=DatasetQuery,
+        answers=(Answer(200, "The version", views.DatasetDetails),),
+        errors=READ_ERRORS,
+    ),
+    Route(
+        method="GET",
+        path="/api/datasets/{name}/index",
+        name="getDatasetIndex",
+        summary="Download the index of a dataset",
+        tag="datasets",
+        access=Access.READ,
+        handler=get_index,
+        parameters=DATASET_PARAMETERS,
+        query=DatasetQuery,
+        answers=(Answer(200, "The encoded index", content_type=INDEX_TYPE),),
+        errors=READ_ERRORS,
+    ),
+    Route(
+        method="DELETE",
+        path="/api/datasets/{name}",
+        name="removeDataset",
+        summary="Forget a version of a dataset; its files stay",
+        tag="datasets",
+        access=Access.SUBMIT,
+        handler=remove_dataset,
+        parameters=DATASET_PARAMETERS,
+        query=RemoveQuery,
+        write=True,
+        answers=(Answer(204, "It is removed"),),
+        errors=(NotBuilt, NotFound),
+    ),
+)

@@ -1,0 +1,122 @@
+"""What the API shows of registered datasets and their tasks. Pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from distroml.dataset_tasks import Kind
+from distroml.datasets import DatasetVersion, Lanes
+from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
+from distroml.model.dataset_tasks import DatasetTask, TaskStatus
+from distroml.runtime.data.sizing import lanes_for
+
+if TYPE_CHECKING:  # a node without slots may have no numpy
+    from distroml.runtime.datasets.index import Summary
+
+
+class DatasetView(Struct, frozen=True, kw_only=True):
+    """One version of a registered dataset."""
+
+    reference: Annotated[str, Meta(description="name and version, as a job names it: wiki@3")]
+    project: str
+    name: str
+    version: int
+    url: Annotated[str, Meta(description="where its files are")]
+    format: str
+    digest: Annotated[str, Meta(description="of its contents, wherever they are")]
+    index: Annotated[str, Meta(description="name of the tree in which the nodes keep its index")]
+    files: int
+    chunks: Annotated[int, Meta(description="the parts in which its files are fetched and mixed")]
+    samples: int
+    size_bytes: int
+    largest_chunk_bytes: int
+    skipped: Annotated[int, Meta(description="broken samples that were left out")]
+    shuffle: bool
+    shard_size: int | None
+    created_at: Timestamp
+    created_by: Annotated[str, Meta(description="empty where the cluster had no accounts")]
+    log_index: int
+
+
+class FieldView(Struct, frozen=True):
+    """One field of the samples."""
+
+    name: str
+    type: Annotated[str, Meta(description="for people, such as int64, string or image")]
+
+
+class FindingView(Struct, frozen=True):
+    """Something that was left out."""
+
+    file: str
+    line: Annotated[int, Meta(description="from 1, or the number of a sample; 0: the whole file")]
+    reason: str
+
+
+class DatasetDetails(DatasetView, frozen=True, kw_only=True):
+    """A version with what its index says of it."""
+
+    fields: list[FieldView]
+    findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
+    lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
+
+
+class TaskView(Struct, frozen=True, kw_only=True):
+    """The indexing, verifying or preparing of a dataset."""
+
+    job_id: Annotated[
+        str, Meta(description="of the job that does the work, and shows its progress")
+    ]
+    kind: Kind
+    name: Annotated[str, Meta(description="of the dataset that gets a version, or is verified")]
+    project: str
+    url: str
+    status: TaskStatus
+    dataset: Annotated[DatasetView | None, Meta(description="the version; null until it is done")]
+    reason: Annotated[str, Meta(description="how it ended, for people; empty while it runs")]
+    notes: Annotated[tuple[str, ...], Meta(description="warnings, and what else its job tells")]
+    created_at: Timestamp
+    finished_at: Timestamp | None
+
+
+class DatasetList(Struct, frozen=True, kw_only=True):
+    """Versions by project, name and number; tasks that run or have ended lately, newest first."""
+
+    datasets: list[DatasetView]
+    tasks: list[TaskView]
+
+
+def dataset_view(version: DatasetVersion) -> DatasetView:
+    fields = (
+        asdict(version) | asdict(version.extent) | {"created_at": timestamp(version.created_at)}
+    )
+    del fields["extent"]
+    return DatasetView(reference=version.reference, **fields)
+
+
+def dataset_details(version: DatasetVersion, summary: Summary) -> DatasetDetails:
+    return DatasetDetails(
+        fields=[FieldView(one.name, one.type) for one in summary.fields],
+        findings=[FindingView(one.file, one.line, one.reason) for one in summary.findings],
+        lanes=lanes_for(version.extent, shuffle=version.shuffle),
+        **asdict(dataset_view(version)),
+    )
+
+
+def task_view(task: DatasetTask) -> TaskView:
+    return TaskView(
+        job_id=task.job_id,
+        kind=task.order.kind,
+        name=task.order.name,
+        project=task.project,
+        url=task.order.url,
+        status=task.status,
+        dataset=dataset_view(task.dataset) if task.dataset else None,
+        reason=task.reason,
+        notes=task.notes,
+        created_at=timestamp(task.created_at),
+        finished_at=timestamp_or_none(task.finished_at),
+    )

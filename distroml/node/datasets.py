@@ -1,0 +1,55 @@
+"""The parts of a node that serve registered datasets: their indexes, their chunks, and the finishing of tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from distroml.commands import AnyCommand, Outcome
+from distroml.config.checked import NodeConfig
+from distroml.consensus.state import ClusterState
+from distroml.dataset_tasks import Order
+from distroml.model import Job
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.registry.finishing import Finisher, finisher_of
+from distroml.runtime.registry.indexes import Indexes, can_read_indexes
+
+if TYPE_CHECKING:
+    from distroml.runtime.registry import results
+
+
+class NodeDatasets:
+    """Implements ``http.services.Datasets``.
+
+    Args:
+        current: whether ``state`` has all that was acknowledged before this node began.
+        leader: its name, if one is known.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        blobs: Blobs,
+        state: Callable[[], ClusterState],
+        current: Callable[[], bool],
+        leader: Callable[[], str | None],
+        propose: Callable[[AnyCommand, float], Awaitable[Outcome]],
+    ) -> None:
+        self._blobs = blobs
+        indexes, is_able = Indexes(blobs), can_read_indexes()
+        self.index, self.encoded = indexes.index, indexes.encoded
+        self.finisher = Finisher(
+            state=state,
+            acts=lambda: (
+                is_able and current() and finisher_of(state().nodes, leader()) == config.name
+            ),
+            propose=propose,
+            outcome_of=self._outcome_of,
+            store=indexes.store,
+        )
+
+    async def _outcome_of(self, job: Job, order: Order) -> results.Outcome:
+        from distroml.runtime.registry import results  # a node without slots may have no numpy
+
+        return await results.outcome_of(self._blobs, job, order)

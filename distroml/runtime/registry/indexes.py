@@ -1,0 +1,123 @@
+"""The indexes of datasets on one node: stored as trees of one blob, fetched from other nodes, and kept in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
+
+from distroml.datasets import DatasetVersion
+from distroml.errors import FilesAway, FilesLost, NotBuilt, Unavailable
+from distroml.runtime.blobs import roots
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.blobs.directory import MissingBlob
+from distroml.trees import Entry, tree_of
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.index import Index
+
+MAX_CACHED_BYTES: Final = 256 * 1024**2
+"""Of decoded indexes. The one that was used last stays, however large it is."""
+_PATH: Final = "index"
+_BYTES_PER_NAME: Final = 64
+_BYTES_PER_INDEX: Final = 16 * 1024
+
+
+def can_read_indexes() -> bool:
+    """A node without slots may be installed without numpy, so this module loads it only when it is needed."""
+    try:
+        return find_spec("numpy") is not None
+    except ImportError:
+        return False
+
+
+class Indexes:
+    """Methods that read raise ``FilesAway`` and ``FilesLost``; all raise ``StoreError`` where this node's disk fails."""
+
+    def __init__(self, blobs: Blobs, limit_bytes: int = MAX_CACHED_BYTES) -> None:
+        self._blobs, self._disk, self._limit_bytes = blobs, blobs.disk, limit_bytes
+        self._cached: OrderedDict[str, tuple[Index, int]] = OrderedDict()
+        """With their sizes, by tree; the one that was used last is at the end."""
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def index(self, version: DatasetVersion) -> Index:
+        """The index of a version. Callers that ask at the same time share one fetch.
+
+        Raises:
+            NotBuilt: this node has no numpy.
+        """
+        if not can_read_indexes():
+            raise NotBuilt(
+                f"Node '{self._blobs.node}' is installed without numpy and cannot look into datasets. Ask a node with "
+                "slots, or there: pip install numpy"
+            )
+        async with self._turns.setdefault(version.index, asyncio.Lock()):
+            cached = self._cached.pop(version.index, None)
+            if cached is None:
+                cached = await asyncio.to_thread(_decoded, await self.encoded(version))
+            self._cached[version.index] = cached
+            self._trim()
+            return cached[0]
+
+    async def encoded(self, version: DatasetVersion) -> bytes:
+        """The same as ``runtime.datasets.index.decode`` reads it."""
+        try:
+            return await self._read(version)
+        except MissingBlob:  # it was damaged and has been dropped; another node may have it
+            return await self._read(version)
+
+    async def store(self, index: Index) -> str:
+        """Keep an index so that it survives this node, and return the name of its tree.
+
+        Raises:
+            Unavailable: no other node takes a copy.
+        """
+        blobs, directory = self._blobs, self._disk.blobs
+        data = await asyncio.to_thread(_encoded, index)
+        blob = await self._disk.run(directory.put_bytes, data)
+        tree = tree_of([Entry(path=_PATH, blob=blob, size_bytes=len(data))])
+        name = await self._disk.run(directory.put_tree, tree)
+        blobs.lease(name)
+        if blobs.voters == {blobs.node}:  # the log would be lost with this node anyway
+            await self._disk.run(directory.sync)
+        elif not (placed := await blobs.replicate(roots.index_root(name), None)).held:
+            raise Unavailable(f"No other node takes a copy of the index: {placed.why}")
+        return name
+
+    async def _read(self, version: DatasetVersion) -> bytes:
+        try:
+            [entry] = (await self._blobs.bring(version.index, None)).entries
+        except FilesAway:
+            raise FilesAway(
+                f"Node '{self._blobs.node}' cannot fetch the index of {version.reference}: no node that answers has a "
+                "good copy. Try again when the others are back."
+            ) from None
+        except FilesLost:
+            raise FilesLost(
+                f"No good copy of the index of {version.reference} is left on any node. 'distroml dataset add' with the "
+                "same files and options makes it again."
+            ) from None
+        return await self._disk.run(lambda: b"".join(self._disk.blobs.chunks(entry.blob)))
+
+    def _trim(self) -> None:
+        held_bytes = sum(size_bytes for _, size_bytes in self._cached.values())
+        while held_bytes > self._limit_bytes and len(self._cached) > 1:
+            held_bytes -= self._cached.popitem(last=False)[1][1]
+
+
+def _encoded(index: Index) -> bytes:
+    from distroml.runtime.datasets.index import encode
+
+    return encode(index)
+
+
+def _decoded(data: bytes) -> tuple[Index, int]:
+    """The index, and about how much memory it takes."""
+    from distroml.runtime.datasets.index import decode
+
+    index = decode(data)
+    arrays_bytes = index.files.nbytes + index.chunks.nbytes + index.first_ids.nbytes
+    names_bytes = sum(map(len, index.names)) + _BYTES_PER_NAME * len(index.names)
+    return index, arrays_bytes + names_bytes + _BYTES_PER_INDEX
