@@ -9,9 +9,11 @@ Samples are numbered from 0 through the files in the order of their names. That 
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Final
+from itertools import pairwise
+from typing import Any, Final, TypeVar, get_args
 
 import msgspec
 import numpy as np
@@ -20,13 +22,24 @@ from blake3 import blake3
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from distroml.datasets import Extent
+from distroml.datasets import Extent, FormatName
 from distroml.errors import UNDECODABLE, InvalidDataset
 
 FORMAT: Final = 1
 HASH_BYTES: Final = 16
 MAX_INDEX_BYTES = 2 * 1024**3
 """Limit on an index once it is unpacked."""
+MAX_FINDINGS = 100
+MAX_WARNINGS = 20
+MAX_LONGEST = 20
+"""How many of each a summary keeps."""
+
+_PIECE_BYTES: Final = 2**20
+_MAX_SUM: Final = 2.0**62
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_NO_PARTS: Final = frozenset({"", ".", ".."})
+
+T = TypeVar("T")
 
 FILE_ROW: Final = np.dtype(
     [
@@ -90,6 +103,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     skipped: int = 0
     findings: tuple[Finding, ...] = ()
     """The first of what was left out."""
+    warnings: tuple[str, ...] = ()
+    """Sentences about the registration, such as which files were passed over."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -105,7 +120,10 @@ class Index:
 
     @cached_property
     def digest(self) -> str:
-        return blake3(_plain(self)).hexdigest()
+        """Of the files and of how they are read. What is only told to people is no part of it."""
+        summary = self.summary
+        content = Summary(format=summary.format, fields=summary.fields, settings=summary.settings)
+        return blake3(_plain(self, content)).hexdigest()
 
     @cached_property
     def first_ids(self) -> NDArray[np.int64]:
@@ -146,6 +164,19 @@ def hash_of(data: bytes | bytearray | memoryview) -> bytes:
     return blake3(data).digest(HASH_BYTES)
 
 
+def name_problem(name: str) -> str:
+    """Why no file of a dataset can be called so; empty if it can."""
+    if _SURROGATE.search(name):
+        return "is not UTF-8"
+    if "\0" in name or not _NO_PARTS.isdisjoint(name.split("/")):
+        return "is no plain path below the dataset's folder"
+    return ""
+
+
+class _Version(Struct, frozen=True):
+    format: int
+
+
 class _Packed(Struct, frozen=True, kw_only=True):
     format: int
     summary: Summary
@@ -157,40 +188,104 @@ class _Packed(Struct, frozen=True, kw_only=True):
 
 
 def encode(index: Index) -> bytes:
-    return zstandard.compress(_plain(index))
+    return zstandard.compress(_plain(index, index.summary))
 
 
 def decode(data: bytes) -> Index:
-    """The index in these bytes.
+    """The index in these bytes, which need not be trusted.
 
     Raises:
         InvalidDataset: they are none that this version reads.
     """
     try:
-        plain = zstandard.decompress(data, MAX_INDEX_BYTES)
-        packed = msgspec.msgpack.decode(plain, type=_Packed)
-        files, chunks = _rows(packed.files, FILE_ROW), _rows(packed.chunks, CHUNK_ROW)
-    except (*UNDECODABLE, zstandard.ZstdError) as error:
+        packed = unpack(data, _Packed)
+        files, chunks = from_columns(packed.files, FILE_ROW), from_columns(packed.chunks, CHUNK_ROW)
+        check_tables(packed.names, files, chunks, len(packed.notes))
+        index = Index(packed.summary, packed.names, files, chunks, packed.notes)
+        if packed.summary.format not in get_args(FormatName):
+            raise ValueError(
+                f"this version does not know the format {packed.summary.format[:40]!r}"
+            )
+        if not all(0 <= sample < index.extent.samples for sample in packed.summary.longest):
+            raise ValueError("it names samples that it does not have")
+    except UNDECODABLE as error:
         raise InvalidDataset(f"This is not the index of a dataset: {error}.") from None
-    return Index(packed.summary, packed.names, files, chunks, packed.notes)
+    return index
 
 
-def _plain(index: Index) -> bytes:
-    packed = _Packed(
-        format=FORMAT,
-        summary=index.summary,
-        names=index.names,
-        notes=index.notes,
-        files=[index.files[name].tobytes() for name in FILE_ROW.names or ()],
-        chunks=[index.chunks[name].tobytes() for name in CHUNK_ROW.names or ()],
-    )
-    return msgspec.msgpack.encode(packed, order="deterministic")
+def unpack(data: bytes, kind: type[T]) -> T:
+    """The index, or the part of one, in compressed bytes. Raises one of ``UNDECODABLE``."""
+    try:
+        # Piece by piece: a frame may claim any size, and that much would be allocated at once.
+        reader, plain = zstandard.ZstdDecompressor().stream_reader(data), bytearray()
+        while piece := reader.read(_PIECE_BYTES):
+            plain += piece
+            if len(plain) > MAX_INDEX_BYTES:
+                raise ValueError(f"it has more than {MAX_INDEX_BYTES:,} bytes")
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from None
+    if (found := msgspec.msgpack.decode(plain, type=_Version).format) != FORMAT:
+        raise ValueError(
+            f"its format is {found}, and this version of DistroML reads {FORMAT}; upgrade it"
+        )
+    return msgspec.msgpack.decode(plain, type=kind)
 
 
-def _rows(columns: list[bytes], row: np.dtype[np.void]) -> NDArray[np.void]:
+def to_columns(rows: NDArray[np.void]) -> list[bytes]:
+    return [rows[name].tobytes() for name in rows.dtype.names or ()]
+
+
+def from_columns(columns: list[bytes], row: np.dtype[np.void]) -> NDArray[np.void]:
     names = row.names or ()
     values = [np.frombuffer(one, row[name]) for name, one in zip(names, columns, strict=True)]
+    if len({len(column) for column in values}) > 1:
+        raise ValueError("its columns are not of one length")
     rows = np.zeros(len(values[0]), row)
     for name, column in zip(names, values, strict=True):
         rows[name] = column
     return rows
+
+
+def check_tables(
+    names: list[str], files: NDArray[np.void], chunks: NDArray[np.void], notes: int
+) -> None:
+    """Raise ``ValueError`` unless the tables fit each other, and lead to nothing but bytes of the dataset's files."""
+    for name in names:
+        if problem := name_problem(name):
+            raise ValueError(f"the name {name[:200]!r} {problem}")
+    if len(files) != len(names) or any(one >= other for one, other in pairwise(names)):
+        raise ValueError("its files are not those of its names, once each and in order")
+    if not _within(files["note"], 0, notes - 1) or not _within(chunks["file"], 0, len(files) - 1):
+        raise ValueError("it refers to a note or a file that it does not have")
+    if (np.diff(chunks["file"]) < 0).any():
+        raise ValueError("its chunks are not in the order of their files")
+    sizes = files["size_bytes"]
+    if not (
+        _in_file(files["shared_offset"], files["shared_length"], sizes)
+        and _in_file(chunks["offset"], chunks["length"], sizes[chunks["file"]])
+    ):
+        raise ValueError("a chunk lies outside of its file")
+    if (chunks["rows"] < 1).any():
+        raise ValueError("a chunk has no samples")
+    if max(chunks[name].sum(dtype=np.float64) for name in ("rows", "length")) > _MAX_SUM:
+        raise ValueError("it has more samples or bytes than can be counted")
+
+
+def _within(values: NDArray[Any], lowest: Any, highest: Any) -> bool:
+    return bool(((lowest <= values) & (values <= highest)).all())
+
+
+def _in_file(offsets: NDArray[Any], lengths: NDArray[Any], sizes: NDArray[Any]) -> bool:
+    return _within(offsets, 0, sizes) and _within(lengths, 0, sizes - offsets)
+
+
+def _plain(index: Index, summary: Summary) -> bytes:
+    packed = _Packed(
+        format=FORMAT,
+        summary=summary,
+        names=index.names,
+        notes=index.notes,
+        files=to_columns(index.files),
+        chunks=to_columns(index.chunks),
+    )
+    return msgspec.msgpack.encode(packed, order="deterministic")

@@ -1,4 +1,4 @@
-"""What a format of files can do: be recognised, be cut into chunks, and give the samples of a chunk."""
+"""What a format of files can do: be cut into chunks, and give the samples of a chunk."""
 
 from __future__ import annotations
 
@@ -7,10 +7,33 @@ from dataclasses import dataclass, field
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from distroml.datasets import Parsing
-from distroml.runtime.datasets.index import Field, Finding
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding
 
 Sample = dict[str, Any]
 """Values are plain Python values, bytes or numpy arrays. A decoded image is an array uint8 [height, width, channels]."""
+
+
+class BrokenFile(InvalidDataset):
+    """A whole file cannot be read, whatever the options. ``on_error: skip`` leaves it out."""
+
+    def __init__(self, file: str, reason: str, line: int = 0) -> None:
+        super().__init__(
+            f"{file}{f', line {line}' if line else ''}: {reason}. Repair the file, or leave it out with "
+            "--exclude or --on-error skip."
+        )
+        self.finding = Finding(file, 0, reason)
+
+
+class BrokenSample(InvalidDataset):
+    """A line or a sample cannot be read, and ``on_error`` is ``refuse``."""
+
+    def __init__(self, finding: Finding, unit: str) -> None:
+        super().__init__(
+            f"{finding.file}, {unit} {finding.line}: {finding.reason}. Repair it, or leave out broken {unit}s "
+            "with --on-error skip."
+        )
+        self.finding = finding
 
 
 class Cut(NamedTuple):
@@ -38,6 +61,19 @@ class Scanned:
     """Size and number, within the file, of its largest samples."""
     skipped: int = 0
     findings: list[Finding] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """Sentences for whoever registers the file, such as what was detected and could be otherwise."""
+
+    def leave_out(
+        self, name: str, line: int, reason: str, parsing: Parsing, unit: str = "line"
+    ) -> None:
+        """Count a broken line or sample, or raise ``BrokenSample``, as ``on_error`` says."""
+        finding = Finding(name, line, reason)
+        if parsing.on_error == "refuse":
+            raise BrokenSample(finding, unit)
+        self.skipped += 1
+        if len(self.findings) < MAX_FINDINGS:
+            self.findings.append(finding)
 
 
 @dataclass(frozen=True)
@@ -78,19 +114,16 @@ class Format(Protocol):
     """Each method raises ``InvalidDataset`` for what it cannot read, with file, place and what to do."""
 
     name: str
-    suffixes: tuple[str, ...]
-    """In lower case, with their dots."""
     options: tuple[str, ...]
     """The fields of ``Parsing`` that only some formats have, and this one reads."""
-
-    def recognises(self, head: bytes) -> bool:
-        """Whether a file that begins like this is of this format; False where its bytes cannot tell."""
-        ...
 
     def select(
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
-        """Which of a place's files hold samples. ``read`` gives a whole small file, such as MDS's ``index.json``."""
+        """Which files hold samples, among those of this format and its manifests (``detection.MANIFESTS``).
+
+        ``read`` gives a whole small file, such as MDS's ``index.json``.
+        """
         ...
 
     def scan(

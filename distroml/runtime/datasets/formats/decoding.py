@@ -1,0 +1,97 @@
+"""From the stored bytes of a chunk to its samples.
+
+A compressed file is one chunk of the index. Its format has cut the unpacked bytes like those of any file, and the file's
+note keeps these **inner cuts**, so no format needs to know of compression.
+"""
+
+from __future__ import annotations
+
+import io
+from bisect import bisect_right
+from dataclasses import replace
+from itertools import accumulate
+from typing import Any, Final
+
+import numpy as np
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import compression
+from distroml.runtime.datasets.formats.interface import Chunk, Cut, Format, Rows, Sample, Scanned
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.index import Index
+
+_PACKED: Final = "packed"
+"""The key in a note under which all is kept that the compression of the file needs."""
+
+
+def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
+    """The samples of a chunk, from the verified bytes of its span and of its file's shared span."""
+    file, offset, _, rows, detail, _ = index.chunks[chunk].item()
+    file_bytes, note, *_ = index.files[file].item()
+    summary = index.summary
+    whole = Chunk(
+        data=data,
+        file=index.names[file],
+        file_bytes=file_bytes,
+        offset=offset,
+        rows=rows,
+        detail=detail,
+        shared=shared,
+        note=index.notes[note],
+        settings=summary.settings,
+    )
+    format = format_named(summary.format)
+    return _unpacked_rows(format, whole) if _PACKED in whole.note else format.decode(whole)
+
+
+def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
+    """What was found in the unpacked bytes of a file, told of the file as it is stored."""
+    if not inner.cuts:
+        return replace(inner, shared=None)
+    packed: dict[str, Any] = {"codec": codec}
+    first = inner.cuts[0]
+    # Left out where they say nothing, so that many small files share one note.
+    if len(inner.cuts) > 1 or first.length != unpacked_bytes:
+        cuts = [(cut.offset, cut.length, cut.rows, cut.detail) for cut in inner.cuts]
+        packed["cuts"] = np.array(cuts, "<i8").tobytes()
+    if inner.shared:
+        packed["shared"] = [inner.shared.offset, inner.shared.length]
+    chunk = stored._replace(rows=sum(cut.rows for cut in inner.cuts), detail=first.detail)
+    return replace(inner, cuts=[chunk], shared=None, note={**inner.note, _PACKED: packed})
+
+
+def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
+    packed, plain = chunk.note[_PACKED], io.BytesIO()
+    try:
+        plain.writelines(compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read))
+    except compression.Damaged as error:
+        raise InvalidDataset(f"{chunk.file}: {error}.") from None
+    data = plain.getvalue()
+    offset, length = packed.get("shared", (0, 0))
+    chunk = replace(chunk, data=data, file_bytes=len(data), shared=data[offset : offset + length])
+    if "cuts" not in packed:
+        return format.decode(chunk)
+    cuts = np.frombuffer(packed["cuts"], "<i8").reshape(-1, 4).tolist()
+    parts = [
+        format.decode(
+            replace(chunk, data=data[at : at + size], offset=at, rows=rows, detail=detail)
+        )
+        for at, size, rows, detail in cuts
+    ]
+    return _Joined(parts, [rows for _, _, rows, _ in cuts])
+
+
+class _Joined:
+    """The samples of several inner cuts."""
+
+    def __init__(self, parts: list[Rows], rows: list[int]) -> None:
+        self._parts = parts
+        self._firsts = [0, *accumulate(rows[:-1])]
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(part.size_bytes for part in self._parts)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        part = bisect_right(self._firsts, row) - 1
+        return self._parts[part][row - self._firsts[part]]

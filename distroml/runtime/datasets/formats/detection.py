@@ -1,0 +1,131 @@
+"""Which format a file has, by its name and by its first bytes. Pure, and without the formats' libraries."""
+
+from __future__ import annotations
+
+import io
+import posixpath
+import re
+from typing import Final
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.datasets.formats import compression, encodings, jsonl, lines
+
+SUFFIXES: Final = {
+    "jsonl": (".jsonl", ".ndjson", ".jsonlines", ".ldjson", ".json"),
+    "text": (".txt", ".text"),
+    "csv": (".csv", ".tsv", ".tab", ".psv"),
+    "parquet": (".parquet", ".parq", ".pq"),
+    "arrow": (".arrow", ".arrows", ".feather", ".ipc"),
+    "webdataset": (".tar", ".tgz"),
+    "mds": (".mds",),
+    "tokens": (".bin", ".npy"),
+    "images": (".jpg", ".jpeg", ".png", ".gif", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"),
+}
+MANIFESTS: Final = {
+    "arrow": ("state.json", "dataset_info.json", "dataset_dict.json"),
+    "mds": ("index.json",),
+    "tokens": ("tokens.json",),
+}
+"""Files that hold no samples, and that a format reads to learn about those that do."""
+OF_LINES: Final = ("jsonl", "text", "csv")
+
+_FORMAT_OF_SUFFIX: Final = {one: name for name, some in SUFFIXES.items() for one in some}
+_MAGIC: Final = {
+    "parquet": re.compile(rb"PAR1[\x00-\x1f]"),
+    "arrow": re.compile(rb"ARROW1\0\0|\xff\xff\xff\xff..\0\0\x10\0\0\0", re.DOTALL),
+    "webdataset": re.compile(rb".{257}ustar(?:\00{2}|\0| {2}\0)", re.DOTALL),
+    "tokens": re.compile(rb"\x93NUMPY"),
+    "images": re.compile(
+        rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]|GIF8[79]a.{0,8}\0|RIFF....WEBP", re.DOTALL
+    ),
+}
+_UNREADABLE: Final = (
+    (
+        re.compile(rb"version https://git-lfs\.github\.com/spec/"),
+        "it is a pointer of Git LFS, and not the data; fetch that with `git lfs pull`",
+    ),
+    (
+        re.compile(
+            rb"PK\x03\x04.{26}(?:\[Content_Types\]|_rels/|docProps/|xl/|mimetype)|\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1",
+            re.DOTALL,
+        ),
+        "it is a spreadsheet or another office document; save it as CSV",
+    ),
+    (re.compile(rb"PK\x03\x04.\0|PK\x05\x06\0\0", re.DOTALL), "it is a zip archive; unpack it"),
+    (re.compile(rb"7z\xbc\xaf\x27\x1c|Rar!\x1a\x07"), "it is a 7z or rar archive; unpack it"),
+    (
+        re.compile(rb"\x04\x22\x4d\x18[\x40-\x7f]|\xff\x06\0\0sNaPpY"),
+        "it is compressed with LZ4 or Snappy; unpack it, or use gzip, zstd, bzip2 or xz",
+    ),
+    (re.compile(rb"%PDF-\d\.\d"), "it is a PDF document"),
+)
+_WEB_PAGE: Final = re.compile(rb"\s*<(?:!doctype html|html[ >]|\?xml )", re.IGNORECASE)
+_LINES_TO_TELL: Final = 20
+
+
+def suffix_of(name: str) -> str:
+    """In lower case, and the one before that of a compression."""
+    return posixpath.splitext(compression.plain_name(name))[1].lower()
+
+
+def by_name(name: str) -> str:
+    """The format that a file's suffix claims; empty if none."""
+    return _FORMAT_OF_SUFFIX.get(suffix_of(name), "")
+
+
+def by_content(head: bytes) -> str:
+    """The format that a file's first stored bytes show; empty where they cannot tell."""
+    head = _unpacked_head(head)
+    return _by_magic(head) or ("jsonl" if _has_objects(head) else "")
+
+
+def problem_of(head: bytes, format: str) -> str:
+    """Why a file whose unpacked bytes begin like this is not of that format; empty if it may be."""
+    for magic, reason in _UNREADABLE:
+        if magic.match(head):
+            return reason
+    found = _by_magic(head)
+    if found and found != format:
+        return f"its contents are of the format {found}, and the dataset is read as {format} (see --format)"
+    if format != "text" and _WEB_PAGE.match(head):
+        return "it is HTML or XML, as a download that went wrong leaves it"
+    if format == "csv" and _has_objects(head):
+        return "its contents are of the format jsonl, and the dataset is read as csv (see --format)"
+    return ""
+
+
+def _by_magic(head: bytes) -> str:
+    return next((name for name, magic in _MAGIC.items() if magic.match(head)), "")
+
+
+def _unpacked_head(head: bytes) -> bytes:
+    codec = compression.codec_of(head)
+    if not codec:
+        return head
+    plain = b""
+    try:
+        for piece in compression.unpacked(codec, io.BytesIO(head).read):
+            plain += piece[: lines.HEAD_BYTES]
+            if len(plain) >= lines.HEAD_BYTES:
+                break
+    except compression.Damaged:
+        pass  # a head is cut short, and what came before that tells enough
+    return plain
+
+
+def _has_objects(head: bytes) -> bool:
+    """Whether most of the first lines are JSON objects."""
+    text = encodings.as_utf8(head, encodings.of_head(head) or encodings.UTF8)
+    top = [line for line in lines.split(text) if line.strip(lines.BLANK)][:_LINES_TO_TELL]
+    if len(head) >= lines.HEAD_BYTES and len(top) < _LINES_TO_TELL:
+        if len(top) == 1:
+            return top[0].startswith(b'{"')
+        top = top[:-1]
+    return 2 * sum(map(_is_object, top)) > len(top)
+
+
+def _is_object(line: bytes) -> bool:
+    try:
+        return type(jsonl.parsed(line.decode(errors="replace").encode())) is dict
+    except UNDECODABLE:
+        return False

@@ -1,0 +1,249 @@
+"""JSON Lines: an object on each line. A file that is one JSON array of objects is read too, as one chunk."""
+
+from __future__ import annotations
+
+import codecs
+import json
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from distroml.datasets import Parsing
+from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.datasets.formats import encodings
+from distroml.runtime.datasets.formats.interface import (
+    BrokenFile,
+    Chunk,
+    Cut,
+    Rows,
+    Sample,
+    Scanned,
+    Selection,
+)
+from distroml.runtime.datasets.formats.lines import (
+    BLANK,
+    HEAD_BYTES,
+    Cutter,
+    Records,
+    longest,
+    scan_text,
+)
+from distroml.runtime.datasets.index import Field, hash_of
+
+MAX_FIELDS = 1000
+"""How many are listed; samples keep all of theirs."""
+MAX_ARRAY_BYTES = 2**30
+
+_TYPES: Final = {
+    str: "string",
+    int: "int64",
+    float: "float64",
+    bool: "bool",
+    list: "list",
+    dict: "object",
+    type(None): "null",
+}
+_MAX_SHAPES: Final = 4096
+_fast: Final = msgspec.json.Decoder().decode
+
+
+def _lenient(data: bytes) -> Any:
+    """Python's own parser, which reads what Python writes and JSON lacks: NaN, Infinity and half surrogate pairs."""
+    return json.loads(data.strip(BLANK).decode())
+
+
+def parsed(data: bytes) -> Any:
+    """The value in a line. Raises one of ``UNDECODABLE``."""
+    try:
+        return _fast(data)
+    except UNDECODABLE:
+        return _lenient(data)
+
+
+class _Objects(Records):
+    def __getitem__(self, row: int, /) -> Sample:
+        line = self.data[self.borders[row] : self.borders[row + 1]]
+        try:
+            sample: Sample = _fast(line)
+        except UNDECODABLE:
+            sample = _lenient(line)
+        return sample
+
+
+class _Schema:
+    """The fields of objects in the order in which they first appear, each with a type that fits all its values."""
+
+    def __init__(self) -> None:
+        self._types: dict[str, str] = {}
+        self._shapes: set[tuple[Any, ...]] = set()
+
+    def see(self, sample: Sample) -> None:
+        shape = (*sample, *map(type, sample.values()))
+        if shape not in self._shapes:
+            if len(self._shapes) < _MAX_SHAPES:
+                self._shapes.add(shape)
+            self.add(
+                Field(name.encode(errors="replace").decode(), _TYPES[type(value)])
+                for name, value in sample.items()
+            )
+
+    def add(self, fields: Iterable[Field]) -> None:
+        for field in fields:
+            if field.name in self._types or len(self._types) < MAX_FIELDS:
+                self._types[field.name] = _either(self._types.get(field.name, "null"), field.type)
+
+    def fields(self) -> tuple[Field, ...]:
+        return tuple(Field(name, type) for name, type in self._types.items())
+
+
+def _either(one: str, other: str) -> str:
+    types = {one, other} - {"null"}
+    if len(types) < 2:
+        return types.pop() if types else "null"
+    return "float64" if types == {"int64", "float64"} else "mixed"
+
+
+class JsonLines:
+    name = "jsonl"
+    options: tuple[str, ...] = ("encoding",)
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        return Selection(list(names))
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_text(name, stream, parsing, _scan)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        schema = _Schema()
+        for found, file in fields.items():
+            known = {field.name for field in schema.fields()}
+            if known and found and known.isdisjoint(field.name for field in found):
+                first = next(name for some, name in fields.items() if some)
+                raise InvalidDataset(
+                    f"{file} has no field in common with {first}: it has {_listed(found)}, and not "
+                    f"{_listed(schema.fields())}. Leave one of them out with --exclude."
+                )
+            schema.add(found)
+        return schema.fields(), settings
+
+    def decode(self, chunk: Chunk) -> Rows:
+        if not chunk.note.get("array"):
+            return _Objects(chunk)
+        data = encodings.as_utf8(chunk.data, chunk.note.get("encoding", encodings.UTF8))
+        return _Objects(chunk, [item for item in _items(data) if item.startswith(b"{")])
+
+
+def _listed(fields: Sequence[Field]) -> str:
+    return ", ".join(repr(field.name[:40]) for field in fields[:5]) + ", ..." * (len(fields) > 5)
+
+
+def _scan(cutter: Cutter) -> Scanned:
+    top = [kept for line in cutter.window(HEAD_BYTES) if (kept := line.strip(BLANK))][:2]
+    if _is_array(top):
+        return _scan_array(cutter)
+    if _is_indented(top):
+        raise BrokenFile(
+            cutter.name,
+            "it is JSON that is spread over several lines, and not an object on each line; `jq -c .` writes it so, "
+            "or `jq -c '.KEY[]'` if the samples are a list within it",
+        )
+    schema = _Schema()
+    while lines := cutter.window():
+        sizes = []
+        for place, line in enumerate(lines):
+            try:
+                sample = parsed(line)
+            except UNDECODABLE as error:
+                if line.strip(BLANK):
+                    cutter.leave_out(place, cutter.why_no_text(line) or _why_no_json(error, line))
+                continue
+            if type(sample) is dict:
+                schema.see(sample)
+                sizes.append(len(line))
+            else:
+                cutter.leave_out(place, _why_no_sample(sample))
+        cutter.cut(len(lines), sizes)
+    scanned = cutter.scanned()
+    scanned.fields = schema.fields()
+    return scanned
+
+
+def _is_array(top: list[bytes]) -> bool:
+    """Whether a file with these first lines is one array, and not lines of which the first is no object."""
+    if not top or not top[0].startswith(b"["):
+        return False
+    return top[0][1:].lstrip()[:1] in (b"", b"{", b"]") and (len(top) == 1 or top[0][-1:] != b"]")
+
+
+def _is_indented(top: list[bytes]) -> bool:
+    """Whether a file with these first lines has objects that go on over several."""
+    if len(top) < 2 or not top[0].startswith(b"{"):
+        return False
+    return (
+        top[1].startswith(b'"')
+        if top[0].endswith((b"{", b","))
+        else top[0].endswith(b"[") and top[1].endswith((b"{", b","))
+    )
+
+
+def _why_no_json(error: Exception, line: bytes) -> str:
+    if not isinstance(error, json.JSONDecodeError):
+        return "it is nested too deeply, or has a number of thousands of digits"
+    reason = f"it is not JSON ({error.msg.removesuffix(' at')} at column {error.colno})"
+    if line.lstrip()[:1] not in b"{[":
+        return f"{reason}; if the file is CSV or plain text, say so with --format"
+    return reason
+
+
+def _why_no_sample(value: Any) -> str:
+    return f'it is a JSON value of the type {_TYPES[type(value)]}, and a sample is an object such as {{"text": ...}}'
+
+
+def _scan_array(cutter: Cutter) -> Scanned:
+    name = cutter.name
+    cutter.stream.seek(0)
+    stored = cutter.stream.read(MAX_ARRAY_BYTES + 1)
+    if len(stored) > MAX_ARRAY_BYTES:
+        raise BrokenFile(
+            name,
+            f"it is one JSON array of more than {MAX_ARRAY_BYTES:,} bytes; `jq -c '.[]'` makes JSON Lines of it",
+        )
+    try:
+        items = _items(cutter.as_utf8(stored))
+    except UNDECODABLE as error:
+        reason = f"it begins as one JSON array, and does not go on so ({error})"
+        raise BrokenFile(name, reason) from None
+    scanned, schema, sizes = cutter.scanned(), _Schema(), []
+    for number, item in enumerate(items, 1):
+        sample = parsed(item)
+        if type(sample) is dict:
+            schema.see(sample)
+            sizes.append(len(item))
+        else:
+            scanned.leave_out(name, number, _why_no_sample(sample), cutter.parsing, "element")
+    if sizes:
+        scanned.cuts = [Cut(0, len(stored), len(sizes), hash_of(stored), 1)]
+        scanned.longest = longest([], sizes, 0)
+    scanned.note["array"], scanned.fields = True, schema.fields()
+    return scanned
+
+
+def _items(data: bytes) -> list[bytes]:
+    """Each element of a JSON array, as JSON."""
+    data = data.removeprefix(codecs.BOM_UTF8)
+    try:
+        if encodings.is_utf8(data):
+            return [bytes(item) for item in msgspec.json.decode(data, type=list[msgspec.Raw])]
+    except UNDECODABLE:
+        pass  # the other parser reads more, and tells the line
+    return [json.dumps(item).encode() for item in _lenient(data)]
+
+
+FORMAT: Final = JsonLines()

@@ -1,0 +1,31 @@
+"""The formats by their names. Each is imported when it is first needed, and its library with it."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from typing import Final, get_args
+
+from distroml.datasets import FormatName
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.interface import Format
+
+NAMES: Final[tuple[str, ...]] = get_args(FormatName)
+_LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow"}
+
+
+@functools.cache
+def format_named(name: str) -> Format:
+    """Raises ``InvalidDataset`` where there is no such format, or its library is not installed."""
+    if name not in NAMES:
+        raise InvalidDataset(f"There is no format {name!r}. These are known: {', '.join(NAMES)}.")
+    try:
+        found: Format = importlib.import_module(f"{__package__}.{name}").FORMAT
+    except ModuleNotFoundError as error:
+        library = _LIBRARIES.get((error.name or "").partition(".")[0])
+        if library is None:
+            raise
+        raise InvalidDataset(
+            f"The format {name} needs {library}, which is not installed: pip install 'distroml[data]'"
+        ) from None
+    return found

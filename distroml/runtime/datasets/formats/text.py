@@ -1,0 +1,64 @@
+"""Plain text: each line that is not empty is a sample ``{"text": line}``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, BinaryIO, Final
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats.encodings import is_utf8
+from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, Scanned, Selection
+from distroml.runtime.datasets.formats.lines import BLANK, Cutter, Records, scan_text
+from distroml.runtime.datasets.index import Field
+
+_FIELDS: Final = (Field("text", "string"),)
+
+
+class _Lines(Records):
+    def __getitem__(self, row: int, /) -> Sample:
+        line = self.data[self.borders[row] : self.borders[row + 1]]
+        return {"text": line.decode().rstrip("\r\n\x1a")}
+
+
+class Text:
+    name = "text"
+    options: tuple[str, ...] = ("encoding",)
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        return Selection(list(names))
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_text(name, stream, parsing, _scan)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        return _FIELDS, settings
+
+    def decode(self, chunk: Chunk) -> Rows:
+        return _Lines(chunk)
+
+
+def _scan(cutter: Cutter) -> Scanned:
+    while lines := cutter.window():
+        whole = b"".join(lines)
+        is_sound = b"\0" not in whole and is_utf8(whole)
+        sizes = []
+        for place, line in enumerate(lines):
+            if not line.strip(BLANK):
+                continue
+            if not is_sound and (reason := cutter.why_no_text(line)):
+                cutter.leave_out(place, reason)
+            else:
+                sizes.append(len(line))
+        cutter.cut(len(lines), sizes)
+    scanned = cutter.scanned()
+    scanned.fields = _FIELDS
+    return scanned
+
+
+FORMAT: Final = Text()

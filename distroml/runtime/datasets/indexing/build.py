@@ -1,0 +1,16 @@
+"""All steps to an index in one process."""
+
+from __future__ import annotations
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.index import Index
+from distroml.runtime.datasets.indexing.merging import merge
+from distroml.runtime.datasets.indexing.planning import plan
+from distroml.runtime.datasets.indexing.scanning import scan
+from distroml.runtime.datasets.stores.interface import DataStore
+
+
+def build_index(store: DataStore, parsing: Parsing) -> Index:
+    """Raises ``InvalidDataset`` for files that cannot be read as ``parsing`` says."""
+    planned = plan(store, parsing)
+    return merge(planned, [scan(store, planned, planned.files, parsing)])

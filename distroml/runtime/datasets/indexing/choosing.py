@@ -1,0 +1,143 @@
+"""Which of the files in a place are a dataset's, and which format they have."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from pathspec import GitIgnoreSpec
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import detection
+from distroml.runtime.datasets.formats.compression import plain_name
+from distroml.runtime.datasets.stores.interface import Listed
+
+MAX_LOOKS = 64
+"""Of how many files the first bytes are fetched to tell their format."""
+
+_BESIDE_DATA: Final = re.compile(
+    r"(?:^|/)(?:"
+    r"(?:readme|licen[cs]e|copying|notice|changelog|citation|(?:md5|sha\d+)sums?|checksums)(?:\.(?:md|txt|rst|cff))?"
+    r"|_success|_(?:common_)?metadata|_(?:started|committed)_\d+|thumbs\.db|desktop\.ini"
+    r"|(?:_temporary|_delta_log|__macosx|__pycache__)/.*"
+    r"|[^/]*(?:\.(?:crc|md5|sha\d+|lock|tmp|part|bak|crdownload|incomplete)|~|_\$folder\$)|~\$[^/]*"
+    r"|(?:dataset_(?:infos?|dict)|state|index|tokens|meta(?:data)?|manifest|config|schema|stats|sizes|tokenizer(?:_config)?)\.json"
+    r")$",
+    re.IGNORECASE,
+)
+"""What people and programs leave beside data."""
+
+
+class Choice(NamedTuple):
+    format: str
+    names: list[str]
+    warnings: list[str]
+
+
+def matching(files: Sequence[Listed], parsing: Parsing) -> list[Listed]:
+    """The files that ``include`` and ``exclude`` leave."""
+    include, exclude = _patterns(parsing.include, "include"), _patterns(parsing.exclude, "exclude")
+    if parsing.include:
+        files = [file for file in files if include.match_file(file.name)]
+    return [file for file in files if not (parsing.exclude and exclude.match_file(file.name))]
+
+
+def _patterns(lines: Sequence[str], option: str) -> GitIgnoreSpec:
+    try:
+        return GitIgnoreSpec.from_lines(line.removeprefix("./") for line in lines)
+    except (ValueError, re.error) as error:
+        raise InvalidDataset(
+            f"--{option}: {error}. Write patterns as in a .gitignore.", field=f"parsing.{option}"
+        ) from None
+
+
+def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed], bytes]) -> Choice:
+    """The format and the files of a dataset, among some that match its patterns.
+
+    Raises:
+        InvalidDataset: they are of several formats or of none, and ``parsing`` names none.
+    """
+    # A file that is alone is meant, whatever it is called.
+    data = [file for file in files if len(files) == 1 or not _BESIDE_DATA.search(file.name)]
+    if not data:
+        raise InvalidDataset(
+            f"There are only files that describe data, and none that hold any: {some(files)}."
+        )
+    groups = _by_format(data, head_of, parsing.format)
+    format = parsing.format or _only_format(groups)
+    chosen = groups.get(format, [])
+    if format in detection.OF_LINES and parsing.format and parsing.include:
+        chosen = data
+    elif not chosen:
+        chosen = [file for file in data if not _is_document(file.name)] or data
+    renamed = [file for file in chosen if detection.by_name(file.name) not in ("", format)]
+    warnings = [f"Read as {format}, whatever the name says: {some(renamed)}."] if renamed else []
+    return Choice(format, sorted(file.name for file in chosen), warnings)
+
+
+def _is_document(name: str) -> bool:
+    return detection.suffix_of(name) in (".md", ".py", ".yaml", ".yml", ".ipynb", ".sh")
+
+
+def _by_format(
+    files: Sequence[Listed], head_of: Callable[[Listed], bytes], named: str | None
+) -> dict[str, list[Listed]]:
+    """Files by their format; under "" those that have none that is known.
+
+    The first file with a suffix speaks for all that have it. The scan names any that is different.
+    """
+    by_suffix: defaultdict[str, list[Listed]] = defaultdict(list)
+    for file in files:
+        suffix = detection.suffix_of(file.name)
+        # Parts that are numbered, as in train.jsonl-00001-of-00064, would each have a suffix of their own.
+        by_suffix[suffix if detection.by_name(file.name) else re.sub(r"\d+", "0", suffix)].append(
+            file
+        )
+    groups: defaultdict[str, list[Listed]] = defaultdict(list)
+    for place, alike in enumerate(sorted(by_suffix.values(), key=len, reverse=True)):
+        format = detection.by_name(alike[0].name)
+        first = next((file for file in alike if file.size_bytes), None)
+        if first and format != named and place < MAX_LOOKS:
+            format = detection.by_content(head_of(first)) or format
+        groups[format] += alike
+    return groups
+
+
+def _only_format(groups: dict[str, list[Listed]]) -> str:
+    known = {format: files for format, files in groups.items() if format}
+    filled = {name: files for name, files in known.items() if any(one.size_bytes for one in files)}
+    known = filled or known
+    if len(known) == 1:
+        return next(iter(known))
+    if known:
+        told = "; ".join(f"{format}: {some(files, 2)}" for format, files in sorted(known.items()))
+        raise InvalidDataset(
+            f"The files are of several formats ({told}). Choose one with --format, or the files with --include.",
+            field="parsing.format",
+        )
+    raise InvalidDataset(
+        f"Neither names nor contents tell the format of {some(groups[''])}. Give --format, one of "
+        f"{', '.join(detection.SUFFIXES)}. Archives such as zip have to be unpacked first.",
+        field="parsing.format",
+    )
+
+
+def manifests(files: Iterable[Listed], format: str) -> list[str]:
+    names = detection.MANIFESTS.get(format, ())
+    return [file.name for file in files if posixpath.basename(file.name) in names]
+
+
+def twins(files: Sequence[Listed]) -> list[Listed]:
+    """The compressed files beside which lies another of the same name, packed otherwise or not at all."""
+    first: dict[str, Listed] = {}
+    return [file for file in files if first.setdefault(plain_name(file.name), file) is not file]
+
+
+def some(files: Sequence[Listed], most: int = 5) -> str:
+    """The names of the first files, for a message."""
+    more = f" and {len(files) - most:,} more" if len(files) > most else ""
+    return ", ".join(file.name.encode(errors="replace").decode() for file in files[:most]) + more

@@ -1,0 +1,109 @@
+"""The last step to an index: one of all parts. It is the same however the files were shared out. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.index import CHUNK_ROW, FILE_ROW, Field, Index, Summary
+from distroml.runtime.datasets.indexing.choosing import some
+from distroml.runtime.datasets.indexing.parts import Long, Notes, Part, Remarks
+from distroml.runtime.datasets.indexing.planning import Plan
+
+
+def merge(plan: Plan, parts: Iterable[Part]) -> Index:
+    """The index of a plan's files, each of which is in one of the parts.
+
+    Raises:
+        InvalidDataset: the files do not fit each other or have no samples, or the parts are not of this plan.
+    """
+    names = [file.name for file in plan.files]
+    numbers = {name: number for number, name in enumerate(names)}
+    files, pieces = np.zeros(len(names), FILE_ROW), [np.zeros(0, CHUNK_ROW)]
+    scans = np.zeros(len(names), np.int64)
+    notes, remarks = Notes(), Remarks()
+    for part in parts:
+        places = _places(part, numbers)
+        scans[places] += 1
+        files[places] = part.files
+        renumbered = np.array([notes.number_of(note) for note in part.notes], np.int32)
+        files["note"][places] = renumbered[part.files["note"]]
+        pieces.append(part.chunks.copy())
+        pieces[-1]["file"] = places[part.chunks["file"]]
+        remarks.add(part.remarks)
+    _check_whole(plan, files, scans)
+    chunks = np.concatenate(pieces)
+    pieces.clear()
+    if not len(chunks):
+        raise InvalidDataset(_why_empty(plan, remarks))
+    chunks = chunks[np.argsort(chunks["file"], kind="stable")]
+    index = Index(_summary(plan, remarks), names, files, chunks, _in_order(files, notes.all))
+    longest = tuple(_id_of(index, sample) for sample in remarks.longest)
+    return replace(index, summary=msgspec.structs.replace(index.summary, longest=longest))
+
+
+def _places(part: Part, numbers: dict[str, int]) -> NDArray[np.int32]:
+    try:
+        return np.array([numbers[name] for name in part.names], np.int32)
+    except KeyError as error:
+        raise InvalidDataset(f"{error} was scanned, and is none of the dataset's files.") from None
+
+
+def _check_whole(plan: Plan, files: NDArray[np.void], scans: NDArray[np.int64]) -> None:
+    sizes = np.array([file.size_bytes for file in plan.files], np.int64)
+    wrong = np.flatnonzero((scans != 1) | (files["size_bytes"] != sizes))
+    if len(wrong):
+        raise InvalidDataset(
+            f"Not scanned once each, as they were listed: {some([plan.files[place] for place in wrong])}. Register "
+            "the files again, when nothing writes to them."
+        )
+
+
+def _in_order(files: NDArray[np.void], notes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The notes in the order of the first files that have them. ``files`` gets their new numbers."""
+    used, firsts = np.unique(files["note"], return_index=True)
+    order = used[np.argsort(firsts)]
+    renumbered = np.zeros(len(notes), np.int32)
+    renumbered[order] = np.arange(len(order))
+    files["note"] = renumbered[files["note"]]
+    return [notes[number] for number in order]
+
+
+def _summary(plan: Plan, remarks: Remarks) -> Summary:
+    schemas: dict[tuple[Field, ...], str] = {}
+    for name, found in sorted(remarks.schemas, key=lambda one: one[0]):
+        schemas.setdefault(found, name)
+    fields, settings = format_named(plan.format).settle(plan.settings, schemas)
+    return Summary(
+        format=plan.format,
+        fields=fields,
+        settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),  # as after it is stored
+        skipped=remarks.skipped,
+        findings=tuple(remarks.findings),
+        warnings=(*plan.warnings, *remarks.sentences()),
+    )
+
+
+def _id_of(index: Index, sample: Long) -> int:
+    first_chunk = np.searchsorted(index.chunks["file"], bisect_left(index.names, sample.file))
+    return int(index.first_ids[first_chunk]) + sample.number
+
+
+def _why_empty(plan: Plan, remarks: Remarks) -> str:
+    if remarks.findings:
+        first = remarks.findings[0]
+        place = f"{first.file}, line {first.line}" if first.line else first.file
+        why = f"All that the files hold was left out, first {place}: {first.reason}."
+    elif plan.files:
+        why = f"Read as {plan.format}, there are none in {some(plan.files)}."
+    else:
+        why = f"No file is of the format {plan.format}."
+    return " ".join(["The dataset has no samples.", why, *plan.warnings])

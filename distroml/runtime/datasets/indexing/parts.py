@@ -1,0 +1,169 @@
+"""What the scan of some files has found: a part of an index, as it travels from a host to the merge. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+import zstandard
+from msgspec import Struct
+from numpy.typing import NDArray
+
+from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.datasets import index
+from distroml.runtime.datasets.formats.interface import Scanned
+from distroml.runtime.datasets.index import Field, Finding
+from distroml.runtime.datasets.stores.interface import Listed
+
+
+class Long(Struct, frozen=True, gc=False, array_like=True):
+    """One of the largest samples."""
+
+    size_bytes: int
+    file: str
+    number: int
+
+
+class Remarks(Struct, kw_only=True):
+    """What is told about files, beside their chunks. Each list keeps its first entries in an order of its own, so
+    remarks add up to the same however the files were shared out."""
+
+    schemas: list[tuple[str, tuple[Field, ...]]] = []
+    """The first file with each set of fields."""
+    longest: list[Long] = []
+    skipped: int = 0
+    findings: list[Finding] = []
+    warnings: list[tuple[str, str]] = []
+    """File and sentence."""
+    warning_count: int = 0
+
+    def add(self, other: Remarks) -> None:
+        self.schemas += other.schemas
+        self.skipped += other.skipped
+        self.warning_count += other.warning_count
+        self.longest = sorted(
+            self.longest + other.longest, key=lambda one: (-one.size_bytes, one.file, one.number)
+        )[: index.MAX_LONGEST]
+        if other.findings:
+            findings = sorted(self.findings + other.findings, key=lambda one: (one.file, one.line))
+            self.findings = findings[: index.MAX_FINDINGS]
+        if other.warnings:
+            self.warnings = sorted(self.warnings + other.warnings)[: index.MAX_WARNINGS]
+
+    def sentences(self) -> list[str]:
+        more = self.warning_count - len(self.warnings)
+        told = [sentence for _, sentence in self.warnings]
+        return [*told, f"There are {more:,} more warnings."] if more > 0 else told
+
+
+@dataclass(frozen=True, eq=False)
+class Part:
+    """Tables like those of an ``Index``, of some of its files."""
+
+    names: list[str]
+    files: NDArray[np.void]
+    chunks: NDArray[np.void]
+    notes: list[dict[str, Any]]
+    remarks: Remarks
+
+    @property
+    def warnings(self) -> list[str]:
+        return self.remarks.sentences()
+
+
+class Notes:
+    """The different notes of files, numbered in the order in which they come."""
+
+    def __init__(self) -> None:
+        self.all: list[dict[str, Any]] = []
+        self._numbers: dict[bytes, int] = {}
+
+    def number_of(self, note: dict[str, Any]) -> int:
+        key = msgspec.msgpack.encode(note, order="deterministic")
+        if key not in self._numbers:
+            self._numbers[key] = len(self.all)
+            self.all.append(msgspec.msgpack.decode(key))  # as it is after the index was stored
+        return self._numbers[key]
+
+
+def part_of(found: Iterable[tuple[Listed, Scanned]]) -> Part:
+    """The part of these files, which come in the order of their names."""
+    names: list[str] = []
+    files, chunks = bytearray(), bytearray()
+    notes, remarks = Notes(), Remarks()
+    schemas: dict[tuple[Field, ...], str] = {}
+    for file, scanned in found:
+        shared = scanned.shared
+        span = (shared.offset, shared.length, shared.hash) if shared else (0, 0, b"")
+        row = (file.size_bytes, notes.number_of(scanned.note), *span)
+        files += np.array([row], index.FILE_ROW).tobytes()
+        cuts = [
+            (len(names), cut.offset, cut.length, cut.rows, cut.detail, cut.hash)
+            for cut in scanned.cuts
+            if cut.rows
+        ]
+        chunks += np.array(cuts, index.CHUNK_ROW).tobytes()
+        names.append(file.name)
+        if cuts:
+            schemas.setdefault(scanned.fields, file.name)
+        remarks.add(_remarks_on(file.name, scanned))
+    remarks.schemas = [(name, fields) for fields, name in schemas.items()]
+    tables = np.frombuffer(files, index.FILE_ROW), np.frombuffer(chunks, index.CHUNK_ROW)
+    return Part(names, *tables, notes.all, remarks)
+
+
+def _remarks_on(name: str, scanned: Scanned) -> Remarks:
+    return Remarks(
+        longest=[Long(size_bytes, name, number) for size_bytes, number in scanned.longest],
+        skipped=scanned.skipped,
+        findings=scanned.findings,
+        warnings=[(name, sentence) for sentence in scanned.warnings],
+        warning_count=len(scanned.warnings),
+    )
+
+
+class _Packed(Struct, frozen=True, kw_only=True):
+    format: int
+    names: list[str]
+    files: list[bytes]
+    chunks: list[bytes]
+    notes: list[dict[str, Any]]
+    remarks: Remarks
+
+
+def encode_part(part: Part) -> bytes:
+    packed = _Packed(
+        format=index.FORMAT,
+        names=part.names,
+        files=index.to_columns(part.files),
+        chunks=index.to_columns(part.chunks),
+        notes=part.notes,
+        remarks=part.remarks,
+    )
+    return zstandard.compress(msgspec.msgpack.encode(packed, order="deterministic"))
+
+
+def decode_part(data: bytes) -> Part:
+    """The part in these bytes, which need not be trusted. Raises ``InvalidDataset`` if they are none."""
+    try:
+        packed = index.unpack(data, _Packed)
+        files = index.from_columns(packed.files, index.FILE_ROW)
+        chunks = index.from_columns(packed.chunks, index.CHUNK_ROW)
+        index.check_tables(packed.names, files, chunks, len(packed.notes))
+        part = Part(packed.names, files, chunks, packed.notes, packed.remarks)
+        _check_remarks(part)
+    except UNDECODABLE as error:
+        raise InvalidDataset(f"This is not a part of a dataset's index: {error}.") from None
+    return part
+
+
+def _check_remarks(part: Part) -> None:
+    counted = np.bincount(part.chunks["file"], part.chunks["rows"], len(part.names))
+    rows = dict(zip(part.names, counted.tolist(), strict=True))
+    if not all(0 <= one.number < rows.get(one.file, 0) for one in part.remarks.longest):
+        raise ValueError("it names samples that it does not have")
+    if not all(0 <= one < 2**48 for one in (part.remarks.skipped, part.remarks.warning_count)):
+        raise ValueError("its counts cannot be")

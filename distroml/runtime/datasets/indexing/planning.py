@@ -1,0 +1,124 @@
+"""The first step to an index: which files are read, as which format."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Struct
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import encodings
+from distroml.runtime.datasets.formats.interface import Format
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.index import name_problem
+from distroml.runtime.datasets.indexing import choosing
+from distroml.runtime.datasets.indexing.choosing import some
+from distroml.runtime.datasets.indexing.streams import patiently, read_range
+from distroml.runtime.datasets.stores.interface import DataStore, Listed
+
+MAX_FILES = 10_000_000
+MAX_MANIFEST_BYTES = 2**28
+
+_OF_ALL_FORMATS: Final = ("format", "include", "exclude", "on_error", "chunk_bytes")
+
+
+class Plan(Struct, frozen=True, kw_only=True):
+    """What all hosts that scan a dataset agree on."""
+
+    format: str
+    files: list[Listed]
+    """In the order of their names."""
+    settings: dict[str, Any] = {}
+    warnings: tuple[str, ...] = ()
+    """Such as which files were passed over."""
+
+    @property
+    def digest(self) -> str:
+        agreed = (self.format, self.files, self.settings)
+        return blake3(msgspec.msgpack.encode(agreed, order="deterministic")).hexdigest()
+
+
+def plan(store: DataStore, parsing: Parsing) -> Plan:
+    """List a store and choose. Raises ``InvalidDataset`` where it has nothing that can be read as ``parsing`` says."""
+    listed = _listed(store)
+    matching = choosing.matching(listed, parsing)
+    if not matching:
+        raise InvalidDataset(
+            f"--include and --exclude leave none of the files in {store.url}, which are {some(listed)}."
+        )
+    choice = choosing.choose(matching, parsing, lambda file: read_range(store, file, 0, HEAD_BYTES))
+    format = format_named(choice.format)
+    _check_options(format, parsing)
+    by_name = {file.name: file for file in listed}
+    manifests = choosing.manifests(listed, format.name)
+    selection = format.select(
+        sorted({*choice.names, *manifests}), lambda name: _whole(store, name, by_name), parsing
+    )
+    files = [_checked(store, name, by_name) for name in sorted(set(selection.names))]
+    used = {*selection.names, *manifests}
+    warnings = [*choice.warnings]
+    if passed_over := [file for file in matching if file.name not in used]:
+        warnings.append(f"Passed over, as no samples of {format.name}: {some(passed_over)}.")
+    if twins := choosing.twins(files):
+        warnings.append(
+            f"Read as well as the file of the same name beside it: {some(twins)}. If that is a copy, its samples "
+            "count twice; leave it out with --exclude."
+        )
+    return Plan(
+        format=format.name, files=files, settings=selection.settings, warnings=tuple(warnings)
+    )
+
+
+def _listed(store: DataStore) -> list[Listed]:
+    listed = patiently(lambda: list(islice(store.list(), MAX_FILES + 1)))
+    if len(listed) > MAX_FILES:
+        raise InvalidDataset(
+            f"{store.url} has more than {MAX_FILES:,} files. Register its folders one by one, or pack the files "
+            "into tar archives."
+        )
+    # What ends with a slash is how some programs mark a folder in a bucket.
+    files = sorted(file for file in listed if file.name and not file.name.endswith("/"))
+    if not files:
+        raise InvalidDataset(
+            f"There are no files in {store.url}. Names that begin with a dot do not count."
+        )
+    return files
+
+
+def _check_options(format: Format, parsing: Parsing) -> None:
+    for option in parsing.__struct_fields__:
+        is_read = option in _OF_ALL_FORMATS or option in format.options
+        if not is_read and getattr(parsing, option) is not None:
+            raise InvalidDataset(
+                f"The files are read as {format.name}, and that format has no --{option.replace('_', '-')}. Leave "
+                "it out, or give another --format.",
+                field=f"parsing.{option}",
+            )
+    if parsing.encoding is not None:
+        encodings.declared(parsing.encoding)
+
+
+def _checked(store: DataStore, name: str, by_name: dict[str, Listed]) -> Listed:
+    if name not in by_name:
+        raise InvalidDataset(
+            f"The dataset needs the file {name!r}, which {store.url} does not have."
+        )
+    if problem := name_problem(name):
+        raise InvalidDataset(
+            f"The name {name!r} in {store.url} {problem}. Rename the file, or leave it out with --exclude."
+        )
+    return by_name[name]
+
+
+def _whole(store: DataStore, name: str, by_name: dict[str, Listed]) -> bytes:
+    file = _checked(store, name, by_name)
+    if file.size_bytes > MAX_MANIFEST_BYTES:
+        raise InvalidDataset(
+            f"{name} has more than {MAX_MANIFEST_BYTES:,} bytes, too many for a description of other files."
+        )
+    return read_range(store, file, 0, file.size_bytes) if file.size_bytes else b""

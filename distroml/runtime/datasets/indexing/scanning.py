@@ -1,0 +1,155 @@
+"""The second step to an index: reading every byte of some files, to cut them into chunks and hash these."""
+
+from __future__ import annotations
+
+import io
+import tempfile
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any, BinaryIO, Final, cast
+
+from blake3 import blake3
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats import compression, detection
+from distroml.runtime.datasets.formats.decoding import as_one_chunk
+from distroml.runtime.datasets.formats.interface import BrokenFile, Cut, Scanned
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.index import HASH_BYTES
+from distroml.runtime.datasets.indexing.parts import Part, part_of
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.indexing.streams import StoredFile
+from distroml.runtime.datasets.stores.interface import DataStore, Listed
+
+MAX_FILES_IN_FLIGHT = 32
+MAX_BYTES_IN_FLIGHT = 2**26
+"""Of the files that are fetched while an earlier one is scanned; none counts for more than it reads ahead."""
+LARGE_CHUNK_BYTES = 2**26
+"""Above this, people are warned."""
+PROGRESS_INTERVAL_S = 1.0
+
+_IN_MEMORY_BYTES: Final = 2**26
+"""A file that is larger when it is unpacked goes to a temporary one."""
+_HEAD_BYTES: Final = 2**16
+
+Progress = Callable[[int, int], None]
+"""Is told how many files and bytes of a scan are done. What it raises ends the scan."""
+
+
+def scan(
+    store: DataStore,
+    plan: Plan,
+    files: Sequence[Listed],
+    parsing: Parsing,
+    progress: Progress = lambda files, size_bytes: None,
+) -> Part:
+    """Scan some of a plan's files.
+
+    Raises:
+        InvalidDataset: about the first of them that cannot be read.
+        DataAway: the store stayed away.
+    """
+    given_up = threading.Event()
+    with (
+        ThreadPoolExecutor(MAX_FILES_IN_FLIGHT, "dataset-fetch") as fetchers,
+        ThreadPoolExecutor(1, "dataset-scan") as scanner,
+    ):
+
+        def begin(file: Listed) -> tuple[StoredFile, Future[Scanned]]:
+            stored = StoredFile(store, file, fetchers, given_up)
+            return stored, scanner.submit(_scan_file, plan, parsing, file, stored)
+
+        try:
+            return part_of(_in_order(sorted(files), begin, progress))
+        finally:
+            given_up.set()
+            scanner.shutdown(cancel_futures=True)
+
+
+def _in_order(
+    files: list[Listed],
+    begin: Callable[[Listed], tuple[StoredFile, Future[Scanned]]],
+    progress: Progress,
+) -> Iterator[tuple[Listed, Scanned]]:
+    """Each file with what was found in it. The next ones are fetched meanwhile, so small files cost no round trip each."""
+    waiting = deque(files)
+    flying: deque[tuple[StoredFile, Future[Scanned]]] = deque()
+    done_bytes = 0
+    for done, file in enumerate(files):
+        while (
+            waiting
+            and len(flying) < MAX_FILES_IN_FLIGHT
+            and sum(stored.ahead_bytes for stored, _ in flying) < MAX_BYTES_IN_FLIGHT
+        ):
+            flying.append(begin(waiting.popleft()))
+        stored, scanning = flying.popleft()
+        while not wait([scanning], PROGRESS_INTERVAL_S).done:
+            progress(done, done_bytes + stored.reached_bytes)
+        yield file, scanning.result()
+        done_bytes += file.size_bytes
+        progress(done + 1, done_bytes)
+
+
+def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFile) -> Scanned:
+    try:
+        with io.BufferedReader(stored) as stream:
+            scanned = _scan_stored(plan, parsing, file, stream)
+    except BrokenFile as error:
+        if parsing.on_error == "refuse":
+            raise
+        told = f"{file.name} is left out: {error.finding.reason}."
+        return Scanned(skipped=1, findings=[error.finding], warnings=[told])
+    finally:
+        if stored.failure:  # it is not the file's fault, whatever the format has made of it
+            raise stored.failure from None
+    if not scanned.cuts:
+        scanned.warnings.append(f"{file.name} has no samples.")
+    elif (largest := max(cut.length for cut in scanned.cuts)) > max(
+        LARGE_CHUNK_BYTES, 2 * parsing.chunk_bytes
+    ):
+        scanned.warnings.append(
+            f"{file.name} can only be read in a piece of {largest / 2**20:,.0f} MiB, which takes memory and mixes "
+            "badly. `distroml dataset prepare` writes the dataset again in small chunks."
+        )
+    return scanned
+
+
+def _scan_stored(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> Scanned:
+    codec = compression.codec_of(stream.read(_HEAD_BYTES))
+    if not codec:
+        return _scan_plain(plan, parsing, file.name, stream)
+    hasher = blake3()
+
+    def read(size_bytes: int) -> Any:
+        data = stream.read(size_bytes)
+        hasher.update(data)
+        return data
+
+    stream.seek(0)
+    with tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES) as plain:
+        try:
+            for piece in compression.unpacked(codec, read):
+                plain.write(piece)
+        except compression.Damaged as error:
+            if plan.format == "tokens" and file.name.endswith(".bin") and not plain.tell():
+                return _scan_plain(
+                    plan, parsing, file.name, stream
+                )  # tokens can begin with any bytes
+            raise BrokenFile(file.name, str(error)) from None
+        unpacked_bytes = plain.tell()
+        inner = _scan_plain(plan, parsing, file.name, cast(BinaryIO, plain))
+    whole = Cut(0, file.size_bytes, 0, hasher.digest(HASH_BYTES))
+    return as_one_chunk(inner, codec, unpacked_bytes, whole)
+
+
+def _scan_plain(plan: Plan, parsing: Parsing, name: str, stream: BinaryIO) -> Scanned:
+    stream.seek(0)
+    head = stream.read(_HEAD_BYTES)
+    if not head:
+        return Scanned()
+    if problem := detection.problem_of(head, plan.format):
+        raise BrokenFile(name, problem)
+    stream.seek(0)
+    return format_named(plan.format).scan(name, stream, parsing, plan.settings)

@@ -1,0 +1,137 @@
+"""A file in a store as a stream, which reads ahead and waits for a store that is away."""
+
+from __future__ import annotations
+
+import io
+import logging
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Executor, Future
+from typing import Any, Final, TypeVar
+
+from distroml.errors import DataAway, DatasetChanged
+from distroml.runtime.datasets.stores.interface import DataStore, Listed
+
+AWAY_LIMIT_S = 15 * 60.0
+"""How long one request is tried again."""
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 10.0
+BLOCK_BYTES = 2**22
+BLOCKS_AHEAD = 3
+
+_log: Final = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+def patiently(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
+    """The answer of a store, which is asked again while it is away.
+
+    Raises:
+        DataAway: after ``AWAY_LIMIT_S``.
+        CancelledError: ``given_up`` is set.
+    """
+    given_up = given_up or threading.Event()
+    deadline, pause_s = time.monotonic() + AWAY_LIMIT_S, FIRST_PAUSE_S
+    while not given_up.is_set():
+        try:
+            return ask()
+        except DataAway as error:
+            if time.monotonic() >= deadline:
+                raise DataAway(f"{error.detail} It was tried for {AWAY_LIMIT_S:.0f} s.") from None
+            if pause_s == FIRST_PAUSE_S:
+                _log.warning("Waiting for the store: %s", error.detail)
+        given_up.wait(pause_s)
+        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+    raise CancelledError
+
+
+def read_range(
+    store: DataStore,
+    file: Listed,
+    offset: int,
+    length: int,
+    given_up: threading.Event | None = None,
+) -> bytes:
+    """Bytes of a file. Raises ``DatasetChanged`` if it no longer has the size with which it was listed."""
+    data, file_bytes = patiently(lambda: store.read(file.name, offset, length), given_up)
+    if file_bytes != file.size_bytes or len(data) != min(length, file_bytes - offset):
+        raise DatasetChanged(
+            f"{file.name} changed while it was registered: it had {file.size_bytes:,} bytes, and now has "
+            f"{file_bytes:,}. Register the files when nothing writes to them."
+        )
+    return data
+
+
+class StoredFile(io.RawIOBase):
+    """Holds the block that is being read and the one before, and fetches the next ones while it is read in order.
+
+    Args:
+        fetchers: threads that do nothing but wait for the store.
+        given_up: ends all reading and waiting.
+    """
+
+    def __init__(
+        self, store: DataStore, file: Listed, fetchers: Executor, given_up: threading.Event
+    ) -> None:
+        self._store, self._file = store, file
+        self._fetchers, self._given_up = fetchers, given_up
+        self._blocks: dict[int, Future[bytes]] = {}
+        self._position, self._block = 0, -1
+        self.reached_bytes = 0
+        """How much has been read, for those who show progress."""
+        self.failure: BaseException | None = None
+        """What the store raised. A format's library may have made something else of it."""
+        self.ahead_bytes = min(file.size_bytes, (1 + BLOCKS_AHEAD) * BLOCK_BYTES)
+        """How much is fetched before anything is read."""
+        self._move_to(0)
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        position = offset + (0, self._position, self._file.size_bytes)[whence]
+        if position < 0:
+            raise OSError(f"{self._file.name} has no bytes before its first")
+        self._position = position
+        return position
+
+    def readinto(self, buffer: Any) -> int:
+        if self._position >= self._file.size_bytes:
+            return 0
+        block, offset = divmod(self._position, BLOCK_BYTES)
+        if block != self._block:
+            self._move_to(block)
+        try:
+            data = memoryview(self._blocks[block].result())[offset : offset + len(buffer)]
+        except Exception as error:
+            self.failure = error
+            raise
+        buffer[: len(data)] = data
+        self._position += len(data)
+        self.reached_bytes = min(self.reached_bytes + len(data), self._file.size_bytes)
+        return len(data)
+
+    def _move_to(self, block: int) -> None:
+        last = block + (BLOCKS_AHEAD if block == self._block + 1 else 0)
+        for unwanted in [
+            one for one in self._blocks if not block - 1 <= one <= block + BLOCKS_AHEAD
+        ]:
+            self._blocks.pop(unwanted).cancel()
+        for wanted in range(block, last + 1):
+            offset = wanted * BLOCK_BYTES
+            if wanted not in self._blocks and offset < self._file.size_bytes:
+                length = min(BLOCK_BYTES, self._file.size_bytes - offset)
+                self._blocks[wanted] = self._fetchers.submit(
+                    read_range, self._store, self._file, offset, length, self._given_up
+                )
+        self._block = block
+
+    def close(self) -> None:
+        while self._blocks:
+            self._blocks.popitem()[1].cancel()
+        super().close()
