@@ -1,6 +1,7 @@
 """How many lanes a dataset is read in, and how many of its bytes are then in use at a time. Pure, and without numpy.
 
-Handlers of the log call ``lanes_for``, so what it gives for a dataset never changes.
+A job keeps the lanes that it was submitted with, but a loop of a user asks again each time it starts. So what ``lanes_for``
+gives for a dataset never changes.
 """
 
 from __future__ import annotations
