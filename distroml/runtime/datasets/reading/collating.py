@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -17,11 +18,11 @@ def collate(samples: Sequence[Any]) -> Any:
     Python's floats become float32. All else stays a list with an item for each sample: text, and values that differ in
     shape or are missing.
     """
-    first = samples[0]
-    if isinstance(first, Mapping) and all(isinstance(one, Mapping) for one in samples):
-        names = {name: None for one in samples for name in one}
+    first, kinds = samples[0], set(map(type, samples))
+    if all(issubclass(kind, Mapping) for kind in kinds):
+        names = dict.fromkeys(chain.from_iterable(samples))
         return {name: collate([one.get(name) for one in samples]) for name in names}
-    if type(first) is tuple and all(type(one) is tuple for one in samples):
+    if kinds == {tuple}:
         return tuple(collate(parts) for parts in zip(*samples, strict=True))
     torch = sys.modules.get("torch")
     if torch and isinstance(first, torch.Tensor):
