@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, Final, Literal
-from urllib.parse import urlsplit
 
 import msgspec
 from blake3 import blake3
@@ -37,6 +36,10 @@ LOT_SUFFIX: Final = ".lot"
 TOTAL_BYTES: Final = "total_bytes"
 TOTAL_FILES: Final = "total_files"
 """Metrics of such a job."""
+READ: Final = "read"
+DROPPED: Final = "dropped"
+LEFT_OVER: Final = "left_over"
+"""In a tally: samples of the source, those of which nothing was made, and tokens that filled no sample."""
 MAX_DEFAULT_WORKERS = 64
 MAX_RESTARTS = 10
 """In a row, without a lot being finished."""
@@ -111,20 +114,14 @@ class Lot(Struct, frozen=True, kw_only=True):
     number: int
     count: int
     """Of all lots of the job."""
-    plan: str = ""
-    """``index``: the digest of the listing that it is a lot of."""
-    url: str = ""
-    """``index``: the directory of the files, where the order names a single one."""
     parts: tuple[bytes, ...] = ()
     """What was found in its files, encoded."""
     plans: tuple[bytes, ...] = ()
     """``prepare``: the listing of each file that was written, encoded."""
     tally: dict[str, int] = {}
     """``prepare``: how many samples and tokens went where."""
-    replaced: tuple[str, ...] = ()
-    missing: tuple[str, ...] = ()
-    new: tuple[str, ...] = ()
-    """``verify``: names of files."""
+    files: dict[str, list[str]] = {}
+    """``verify``: those that are ``replaced``, ``missing`` and ``new``."""
 
 
 class Progress(Struct, frozen=True, kw_only=True):
@@ -164,13 +161,11 @@ def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | Non
         InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
     """
     _check(how)
-    place, mark, options = source.url.partition("?")
-    below = f"{place.rstrip('/')}/.distroml/prepared/{name}-{key_of(source, how)}{mark}{options}"
     return Order(
         kind="prepare",
         project=source.project,
         name=name,
-        url=to or below,
+        url=to or _below(source, f".distroml/prepared/{name}-{key_of(source, how)}"),
         source=source,
         preparation=how,
         shuffle=source.shuffle,
@@ -180,6 +175,13 @@ def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | Non
 def key_of(source: DatasetVersion, how: Preparation) -> str:
     """Equal for preparations that write the same bytes."""
     return blake3(msgspec.json.encode([source.digest, how])).hexdigest()[:KEY_CHARACTERS]
+
+
+def _below(source: DatasetVersion, path: str) -> str:
+    place, mark, options = source.url.partition("?")
+    parent, _, last = place.rstrip("/").rpartition("/")
+    is_a_file = source.extent.files == 1 and "." in last and not parent.endswith(":/")
+    return f"{parent if is_a_file else place.rstrip('/')}/{path}{mark}{options}"
 
 
 def _check(how: Preparation) -> None:
@@ -225,7 +227,7 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
         name=f"{order.kind}-{order.name}"[:63].rstrip("._-"),
         project=order.project,
         script=f"{PROGRAM} {order.kind}",
-        env={ORDER_VARIABLE: text},
+        env={ORDER_VARIABLE: text, "PYTHONHASHSEED": "0"},  # or sets would differ in their order
         code=order.preparation.code if order.preparation else None,
         keep=(f"/{RESULTS}/", "!*.tmp"),
         standby=False,
@@ -237,11 +239,6 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
 def runs_the_program(spec: JobSpec) -> bool:
     """Whether its ranks work by themselves on lots. Anybody can submit such a script, so no right follows from this."""
     return (spec.script or "").startswith(PROGRAM)
-
-
-def is_local(url: str) -> bool:
-    """Whether a place is a directory of the nodes rather than in a bucket."""
-    return urlsplit(url).scheme in ("", "file")
 
 
 def failure_of(job: Job) -> str:

@@ -83,6 +83,9 @@ _GROUPS = {
         "incidents:incidents": "List a job's failures and recoveries.",
         "webhooks:webhook": "Have other programs told when jobs end or recover.",
     },
+    "Data": {
+        "datasets:dataset": "Register, list, show, verify and prepare datasets.",
+    },
     "Results": {
         "files:files": "List or fetch the files that a script has written.",
         "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
@@ -119,6 +122,7 @@ _WITH_COMMANDS = frozenset(
         "accounts:token",
         "archive:archive",
         "checkpoints:checkpoint",
+        "datasets:dataset",
         "workers:workers",
         "projects:project",
         "webhooks:webhook",

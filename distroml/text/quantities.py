@@ -1,4 +1,4 @@
-"""Numbers of bytes as people type them."""
+"""Quantities as people type and read them."""
 
 from __future__ import annotations
 
@@ -21,3 +21,8 @@ def parse_size(text: str) -> int:
     number, prefix, binary = found.groups()
     power = _PREFIXES.index(prefix) + 1 if prefix else 0
     return int(Decimal(number) * (1024 if binary else 1000) ** power)
+
+
+def counted(number: int, noun: str) -> str:
+    """Such as ``1 file`` or ``1,200 files``."""
+    return f"{number:,} {noun}{'s'[: number != 1]}"

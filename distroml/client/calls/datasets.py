@@ -22,6 +22,7 @@ from distroml.errors import InvalidRequest, Unavailable
 
 RUNNING, DONE = "running", "done"
 """Statuses of a task; the third is ``failed``."""
+FILES_PER_PAGE = 1000
 _PATH = "/api/datasets"
 
 
@@ -83,11 +84,17 @@ class DatasetCalls(Calls):
         return await self._transport.call("GET", _path(reference), params={"project": project})
 
     async def remove_dataset(
-        self, reference: str, *, project: str | None = None, key: str | None = None
+        self,
+        reference: str,
+        *,
+        project: str | None = None,
+        all_versions: bool = False,
+        key: str | None = None,
     ) -> Json:
-        """Forget a version. Its files stay."""
+        """Forget a version, or all of a name. The files stay."""
+        params = {"project": project, "all": "true" if all_versions else None}
         return await self._transport.call(
-            "DELETE", _path(reference), params={"project": project}, key=key or new_key()
+            "DELETE", _path(reference), params=params, key=key or new_key()
         )
 
     async def dataset_samples(
@@ -104,10 +111,24 @@ class DatasetCalls(Calls):
         params = {"project": project, "which": which, "at": at, "n": n, "seed": seed}
         return await self._transport.call("GET", _path(reference, "samples"), params=params)
 
-    async def dataset_placement(self, reference: str, *, project: str | None = None) -> Json:
-        """Which host each file belongs to."""
-        params = {"project": project}
-        return await self._transport.call("GET", _path(reference, "placement"), params=params)
+    async def dataset_placement(
+        self,
+        reference: str,
+        *,
+        project: str | None = None,
+        job_id: str | None = None,
+        host: str | None = None,
+    ) -> Json:
+        """How many files each host has, in the cluster or in one job; with ``host`` also its ``files``, all pages in one."""
+        files: list[Json] = []
+        params: Json = {"project": project, "job": job_id, "host": host}
+        params |= {"n": FILES_PER_PAGE} if host else {}
+        while True:
+            page = await self._transport.call("GET", _path(reference, "placement"), params=params)
+            files += page["files"]
+            if page["next_at"] is None:
+                return {**page, "files": files}
+            params["at"] = page["next_at"]
 
     async def dataset_index(self, reference: str, *, project: str | None = None) -> bytes:
         """The encoded index, with which ``distroml.dataset`` reads the files."""

@@ -85,7 +85,7 @@ def conclude(
     if any(one.stopped and not one.ended_early for one in outcomes.values()):
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))
     if run.job.spec.script is not None:
-        return finish(run, JobStatus.COMPLETED, completed_text(outcomes), result)
+        return finish(run, JobStatus.COMPLETED, completed_text(run.job.spec, outcomes), result)
     who = f"{len(outcomes)} workers" if len(outcomes) > 1 else "its worker"
     same = " with the same state" if len(outcomes) > 1 else ""
     reason = first.ended_early or f"{who} finished at step {first.step}{same}"

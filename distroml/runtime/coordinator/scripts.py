@@ -6,11 +6,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from distroml.dataset_tasks import runs_the_program
 from distroml.model import FailureKind, Job
 from distroml.reports import WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.decisions import Running
 from distroml.runtime.coordinator.evidence import Blame, ranks_text
 from distroml.runtime.coordinator.hang import STANDSTILL, HangSettings
+from distroml.spec import JobSpec
 
 MORE_PATIENCE = 4
 MISCONFIGURED_EXIT = 78
@@ -72,9 +74,11 @@ def patience(job: Job, settings: HangSettings) -> HangSettings:
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
 
 
-def completed_text(outcomes: Mapping[int, WorkerOutcome]) -> str:
+def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:
     """Describe the end of a script that exited with code 0 on all ranks."""
     count, step = len(outcomes), outcomes[min(outcomes)].step
+    if runs_the_program(spec):
+        return "all of its lots are done; 'distroml dataset ls' shows what came of them"
     told = "its script has ended"
     told += f" on all {count} workers" if count > 1 else ""
     told += f" at step {step}" if step else ""

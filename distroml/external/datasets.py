@@ -1,0 +1,175 @@
+"""``distroml.dataset``: opens a registered dataset, a mix, or plain files, within a job or anywhere else."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from distroml.client import Client, Json
+from distroml.client.calls.datasets import absolute, parsing_document
+from distroml.client.code.preparing import Place
+from distroml.client.submission import default_project
+from distroml.datasets import Parsing, PinnedDataset
+from distroml.errors import InvalidRequest, NotFound, Unavailable
+from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets.index import Index, decode
+from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.node_link import NodeLink
+from distroml.runtime.datasets.opening import of_job, own_supply
+from distroml.runtime.datasets.reading.dataset import Dataset, Member
+from distroml.runtime.datasets.reading.transforms import Transform
+from distroml.runtime.datasets.stores.opening import open_store
+from distroml.text.quantities import counted
+
+
+def dataset(
+    reference: Place | Mapping[str, float] | None = None,
+    *,
+    transform: Transform | None = None,
+    seed: int = 0,
+    url: str | None = None,
+    project: str | None = None,
+    **parsing: Any,
+) -> Dataset:
+    """Open a dataset. Within a job its node provides it; elsewhere this process reads the files itself.
+
+    Args:
+        reference: ``wiki@3``; ``wiki`` for the newest version, in a job the newest at its submission; a mix such as
+            ``{"wiki@3": 0.7, "code@1": 0.3}``; or a path or URL, whose files are indexed now, without a cluster. By
+            default the ``dataset`` of the job.
+        transform: ``f(sample)`` or ``f(sample, seed, epoch, id)``.
+        seed: of the order of ``batches``, and for the transform.
+        url: nodes of the cluster to ask; default: the job's own node, else as for the command line.
+        project: default: the job's, else ``DISTROML_PROJECT``.
+        parsing: for a path or URL, the fields of ``distroml.datasets.Parsing``, such as ``format="csv"``.
+
+    Raises:
+        NotFound: there is no such dataset.
+        InvalidDataset: the files cannot be read.
+    """
+    how = _parsing(parsing)
+    if reference is None:
+        _check_options([], how, url, project)
+        return Dataset(_of_job(), transform=transform, seed=seed)
+    weights = _weights(reference)
+    _check_options([_is_place(one) for one in weights], how, url, project)
+    members = [
+        replace(
+            _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project),
+            weight=weight,
+        )
+        for one, weight in weights.items()
+    ]
+    return Dataset(members, transform=transform, seed=seed)
+
+
+def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, Index]:
+    """A version and its index, from a cluster."""
+    version = client.dataset(reference, project=project or default_project())
+    index = decode(client.dataset_index(version["reference"], project=version["project"]))
+    return version, index
+
+
+def _weights(reference: Place | Mapping[str, float]) -> dict[Place, float]:
+    weights: dict[Any, Any] = dict(reference) if isinstance(reference, Mapping) else {reference: 1}
+    if list(weights) == ["mix"] and isinstance(weights["mix"], Mapping):  # as in a job's file
+        weights = dict(weights["mix"])
+    for one, weight in weights.items():
+        if not isinstance(one, str | os.PathLike) or not isinstance(weight, int | float):
+            raise InvalidRequest(
+                f"A dataset is a name, a path, a URL, or a dict of those with numbers as weights; not {reference!r}."
+            )
+    return weights
+
+
+def _parsing(options: dict[str, Any]) -> Parsing:
+    try:
+        return msgspec.convert(parsing_document(options), Parsing)
+    except msgspec.ValidationError as error:
+        known = ", ".join(Parsing.__struct_fields__)
+        raise InvalidRequest(f"distroml.dataset: {error}. Files are read by: {known}.") from None
+
+
+def _check_options(
+    are_places: list[bool], how: Parsing, url: str | None, project: str | None
+) -> None:
+    if how != Parsing() and not any(are_places):
+        raise InvalidRequest(
+            "How the files of a registered dataset are read was settled by 'distroml dataset add'. Options such as "
+            "format are for a path or URL; write a relative one as './data'."
+        )
+    if (url, project) != (None, None) and all(are_places):
+        raise InvalidRequest(
+            "url and project say where the name of a registered dataset is looked up, and no such name is given."
+        )
+
+
+def _is_place(reference: Place) -> bool:
+    """A directory ``wiki`` does not hide the dataset ``wiki``, but ``train.jsonl`` is the file if there is one."""
+    if not isinstance(reference, str) or "/" in reference or reference.startswith((".", "~")):
+        return True
+    return "." in reference and os.path.isfile(reference)
+
+
+def _of_job() -> list[Member]:
+    link = NodeLink.of_environment()
+    if link is None or not link.pinned():
+        why = "this is no job" if link is None else "this job names no registered dataset"
+        raise InvalidRequest(
+            f"distroml.dataset() is the 'dataset' of the job, and {why}. Name one, as in distroml.dataset('wiki')."
+        )
+    return of_job(link)
+
+
+def _named(reference: str, url: str | None, project: str | None) -> Member:
+    try:
+        link = NodeLink.of_environment() if url is None else None
+        if link is not None:
+            return _through_node(link, reference, project)
+        return _through_client(reference, url, project)
+    except (NotFound, Unavailable) as error:
+        if os.path.isdir(reference):
+            raise type(error)(
+                f"{error.detail} For the directory here, write './{reference}'."
+            ) from None
+        raise
+
+
+def _through_node(link: NodeLink, reference: str, project: str | None) -> Member:
+    pinned = [
+        one for one in link.pinned() if reference in (one.dataset.reference, one.dataset.name)
+    ]
+    if len(pinned) == 1:
+        version, lanes = pinned[0].dataset, pinned[0].lanes
+    else:
+        version = link.resolve(reference)
+        lanes = lanes_for(version.extent, shuffle=version.shuffle)
+    if project not in (None, version.project):
+        raise InvalidRequest(
+            f"A job reads the datasets of its own project, '{version.project}'. Leave project out, or give url as well."
+        )
+    return of_job(link, [PinnedDataset(dataset=version, lanes=lanes)])[0]
+
+
+def _through_client(reference: str, url: str | None, project: str | None) -> Member:
+    with Client(url) as client:
+        version, index = fetched(client, reference, project)
+    lanes = lanes_for(index.extent, shuffle=version["shuffle"])
+    return Member(version["reference"], index, own_supply(version["url"]), lanes)
+
+
+def _on_the_spot(place: Place, how: Parsing) -> Member:
+    where = absolute(place)
+    index = build_index(open_store(where), how)
+    if skipped := index.summary.skipped:
+        first = index.summary.findings[0]
+        warnings.warn(
+            f"{counted(skipped, 'broken sample')} of {where} left out; the first: {first.file}, line {first.line}: {first.reason}",
+            stacklevel=4,
+        )
+    return Member(where, index, own_supply(where))

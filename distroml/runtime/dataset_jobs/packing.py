@@ -1,0 +1,181 @@
+"""From samples to the bytes of files: JSON Lines, or documents as one stream of tokens. The same samples give the same bytes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar
+
+import msgspec
+import numpy as np
+
+from distroml.dataset_tasks import DEFAULT_CONTEXT, LEFT_OVER, Preparation
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.interface import Sample
+
+FILE_BYTES = 64 * 2**20
+"""A file ends with the sample that reaches this size."""
+BATCH_CHARACTERS = 2**20
+"""Of text that is tokenized at a time, on all processors."""
+END_TOKENS: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
+
+_Sized = TypeVar("_Sized", str, bytes)
+
+
+class Unfit(Exception):
+    """A sample cannot be written; the rest of a sentence that begins with it."""
+
+
+class Packer(Protocol):
+    suffix: str
+    parsing: Parsing
+    """How its files are read."""
+    beside: dict[str, bytes]
+    """Files that describe them."""
+
+    def taken(self, sample: Sample) -> Any:
+        """What is written of a sample. Raises ``Unfit``."""
+        ...
+
+    def files(self, taken: Iterable[Any], tally: Counter[str]) -> Iterator[bytes]: ...
+
+
+class LinePacker:
+    suffix = ".jsonl"
+    parsing = Parsing(format="jsonl", encoding="utf-8")
+
+    def __init__(self, file_bytes: int = FILE_BYTES) -> None:
+        self.beside: dict[str, bytes] = {}
+        self._file_bytes = file_bytes
+        self._encoder = msgspec.json.Encoder(enc_hook=_plain)
+
+    def taken(self, sample: Sample) -> bytes:
+        for name, value in sample.items():
+            if isinstance(value, bytes | bytearray | memoryview):
+                raise Unfit(
+                    f"has bytes in {name!r}, which JSON cannot hold. Have the transform decode them, or leave them out"
+                )
+        try:
+            return self._encoder.encode(sample) + b"\n"
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Unfit(f"cannot be written as JSON: {error}") from None
+
+    def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
+        return (b"".join(lines) for lines in _batches(taken, self._file_bytes))
+
+
+class TokenPacker:
+    """Each document is followed by the end token; nothing else is added.
+
+    Raises:
+        InvalidDataset: the tokenizer cannot be loaded, or has no such end token.
+    """
+
+    suffix = ".bin"
+    parsing = Parsing(format="tokens")
+
+    def __init__(self, tokenizer: Path, how: Preparation, file_bytes: int = FILE_BYTES) -> None:
+        self._tokenizer = _load(tokenizer)
+        vocabulary: dict[str, int] = self._tokenizer.get_vocab()
+        self._end = _end_token(vocabulary, how.eos)
+        self._field, context = how.field or "text", how.context or DEFAULT_CONTEXT
+        size = max(vocabulary.values()) + 1
+        self._dtype = np.dtype("<u2" if size <= 2**16 else "<u4")
+        self._sample_bytes = (context + 1) * self._dtype.itemsize
+        self._file_bytes = -(-file_bytes // self._sample_bytes) * self._sample_bytes
+        told = {"dtype": self._dtype.name, "context": context, "vocabulary": size, "eos": self._end}
+        self.beside = {"tokens.json": msgspec.json.encode(told) + b"\n"}
+
+    def taken(self, sample: Sample) -> str:
+        if self._field not in sample:
+            has = ", ".join(map(str, sample)) or "none"
+            raise Unfit(f"has no field {self._field!r} (it has: {has}). Name the text with --field")
+        text = sample[self._field]
+        if not isinstance(text, str):
+            kind = "null" if text is None else type(text).__name__
+            raise Unfit(
+                f"has {kind} in {self._field!r}, not text. Name another --field, or have a --transform mend or drop it"
+            )
+        if not text.isascii():
+            try:
+                text.encode()
+            except UnicodeEncodeError:
+                raise Unfit(f"has half of a surrogate pair in {self._field!r}") from None
+        return text
+
+    def files(self, taken: Iterable[str], tally: Counter[str]) -> Iterator[bytes]:
+        stream = bytearray()
+        for texts in _batches(taken, BATCH_CHARACTERS):
+            for encoded in self._encoded(texts):
+                stream += np.array([*encoded.ids, self._end], self._dtype).tobytes()
+            while len(stream) >= self._file_bytes:
+                yield bytes(stream[: self._file_bytes])
+                del stream[: self._file_bytes]
+        left_over = len(stream) % self._sample_bytes
+        tally[LEFT_OVER] += left_over // self._dtype.itemsize
+        if len(stream) > left_over:
+            yield bytes(stream[: len(stream) - left_over])
+
+    def _encoded(self, texts: list[str]) -> Any:
+        try:
+            return self._tokenizer.encode_batch(texts, add_special_tokens=False)
+        except Exception as error:  # the library raises nothing more specific
+            raise InvalidDataset(f"The tokenizer fails on the text: {error}.") from None
+
+
+def _batches(items: Iterable[_Sized], size: int) -> Iterator[list[_Sized]]:
+    batch, filled = [], 0
+    for item in items:
+        batch.append(item)
+        filled += len(item) + 1
+        if filled >= size:
+            yield batch
+            batch, filled = [], 0
+    if batch:
+        yield batch
+
+
+def _plain(value: Any) -> Any:
+    """Arrays, tensors and their numbers."""
+    if not hasattr(value, "tolist"):
+        raise TypeError(f"it has a value of type {type(value).__name__}")
+    return value.tolist()
+
+
+def _load(path: Path) -> Any:
+    try:
+        from tokenizers import Tokenizer
+    except ImportError:
+        raise InvalidDataset(
+            "A tokenizer needs the package tokenizers on all nodes: pip install 'distroml[data]'."
+        ) from None
+    try:
+        tokenizer = Tokenizer.from_file(str(path))
+    except Exception as error:  # the library raises nothing more specific
+        raise InvalidDataset(
+            f"The tokenizer cannot be loaded: {error}. Name a tokenizer.json, as the libraries tokenizers and transformers "
+            "save it."
+        ) from None
+    # The file may have the settings of its last use, which would cut documents short.
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    if getattr(tokenizer.model, "dropout", None):
+        tokenizer.model.dropout = None
+    return tokenizer
+
+
+def _end_token(vocabulary: dict[str, int], named: str | None) -> int:
+    usual = next((token for token in END_TOKENS if token in vocabulary), None)
+    token = usual if named is None else named
+    if token is None:
+        raise InvalidDataset(
+            f"The tokenizer has none of {', '.join(END_TOKENS)}. Name the token that ends a document with --eos."
+        )
+    if token not in vocabulary:
+        perhaps = f", such as {usual}" if usual else ""
+        raise InvalidDataset(
+            f"The tokenizer has no token {token!r}. Give --eos one that it has{perhaps}."
+        )
+    return vocabulary[token]

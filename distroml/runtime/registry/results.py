@@ -1,0 +1,180 @@
+"""From the files that a completed dataset job has left to what its task comes to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from distroml.dataset_tasks import (
+    DROPPED,
+    LEFT_OVER,
+    LOT_SUFFIX,
+    PLAN_SUFFIX,
+    READ,
+    RESULTS,
+    Lot,
+    Order,
+)
+from distroml.errors import UNDECODABLE, DatasetChanged, InvalidDataset
+from distroml.model import Job
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.datasets.index import MAX_INDEX_BYTES, Index
+from distroml.runtime.datasets.indexing.merging import merge
+from distroml.runtime.datasets.indexing.parts import decode_part
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.text.quantities import counted
+
+MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
+MAX_NAMED = 10
+"""Files of one kind in a sentence."""
+MAX_FINDINGS = 3
+
+_T = TypeVar("_T")
+
+
+class Outcome(NamedTuple):
+    url: str
+    index: Index | None
+    """None for ``verify``."""
+    notes: tuple[str, ...]
+
+
+async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
+    """What a completed job has found.
+
+    Raises:
+        InvalidDataset: the task has failed.
+        StoreError: its files cannot be brought here, as for ``Blobs.bring``.
+    """
+    found = {}
+    # No file of these is ever deleted, nor written again with other contents, so the order of the trees does not matter.
+    for name in job.folder.trees if job.folder else ():
+        entries = (await blobs.bring(name, job)).entries
+        found |= {one.path: one for one in entries if one.blob and one.path.startswith(RESULTS)}
+    if sum(one.size_bytes for one in found.values()) > MAX_INDEX_BYTES:
+        raise InvalidDataset(
+            "The index would be too large. Register the files in several parts, or with a larger --chunk-bytes."
+        )
+    chunks = blobs.disk.blobs.chunks
+    files = await blobs.disk.run(
+        lambda: {path: b"".join(chunks(one.blob)) for path, one in found.items()}
+    )
+    return await asyncio.to_thread(outcome_from, order, files)
+
+
+def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
+    """The same, of the contents by their paths. The user's transform may have written them, so they are checked."""
+    plans = [
+        _decoded(path, data, Plan) for path, data in files.items() if path.endswith(PLAN_SUFFIX)
+    ]
+    if len(plans) > 1:
+        raise InvalidDataset(_disagreement(plans[0], plans[1], order.url))
+    lots = [_decoded(path, data, Lot) for path, data in files.items() if path.endswith(LOT_SUFFIX)]
+    lots.sort(key=lambda one: one.number)
+    is_whole = lots and [(one.number, one.count) for one in lots] == [
+        (number, len(lots)) for number in range(len(lots))
+    ]
+    if not is_whole or (order.kind == "index" and not plans):
+        raise InvalidDataset(
+            "Its job has ended without the results of all of its work; its log may say why. Try again."
+        )
+    if order.kind == "verify":
+        return Outcome(order.url, None, _bounded(_verified(order, lots)))
+    index, notes = _prepared(lots) if order.kind == "prepare" else _indexed(plans[0], lots)
+    if order.total_samples not in (None, index.extent.samples):
+        raise InvalidDataset(
+            f"The files have {counted(index.extent.samples, 'sample')}, and total_samples says "
+            f"{order.total_samples:,}. Look whether files are missing, or correct the number."
+        )
+    return Outcome(order.url, index, _bounded(notes))
+
+
+def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
+    index = _merged(plan, lots)
+    summary, notes = index.summary, []
+    if summary.skipped:
+        notes.append(f"Left out: {counted(summary.skipped, 'broken sample')}, such as")
+        for one in summary.findings[:MAX_FINDINGS]:
+            notes.append(f"  {one.file}{f', line {one.line}' if one.line else ''}: {one.reason}")
+    return index, [*notes, *summary.warnings]
+
+
+def _prepared(lots: Sequence[Lot]) -> tuple[Index, list[str]]:
+    tally = sum((Counter(lot.tally) for lot in lots), Counter[str]())
+    notes = []
+    if tally[DROPPED]:
+        notes.append(
+            f"The transform dropped {tally[DROPPED]:,} of {counted(tally[READ], 'sample')}."
+        )
+    plans = [_decoded("a plan", data, Plan) for lot in lots for data in lot.plans]
+    if tally[LEFT_OVER]:
+        left_over = counted(tally[LEFT_OVER], "token")
+        notes.append(
+            f"Left out at the ends of {counted(len(lots), 'lot')}: {left_over}, too few for a sample."
+            + ("" if plans else " Give a smaller --context.")
+        )
+    if not plans:
+        raise InvalidDataset(" ".join(["No sample is left.", *notes]))
+    files = sorted(file for plan in plans for file in plan.files)
+    return _merged(replace(plans[0], files=files, warnings=()), lots), notes
+
+
+def _merged(plan: Plan, lots: Iterable[Lot]) -> Index:
+    return merge(plan, (decode_part(part) for lot in lots for part in lot.parts))
+
+
+def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
+    assert order.source is not None
+    reference, files = order.source.reference, counted(order.source.extent.files, "file")
+    replaced, missing, new = (
+        [name for lot in lots for name in lot.files.get(what, ())]
+        for what in ("replaced", "missing", "new")
+    )
+    beside = [f"Not in this version (new, or not chosen): {_some(new)}."] if new else []
+    if not replaced and not missing:
+        return [f"{reference}: {files} verified; nothing has changed.", *beside]
+    told = [
+        f"{what}: {_some(names)}."
+        for what, names in (("Replaced", replaced), ("Missing", missing))
+        if names
+    ]
+    advice = "Put them back, or register the files again as a new version."
+    raise DatasetChanged(
+        " ".join([f"The files of {reference} in {order.url} have changed.", *told, advice, *beside])
+    )
+
+
+def _disagreement(one: Plan, other: Plan, url: str) -> str:
+    names = sorted({file.name for file in set(one.files) ^ set(other.files)})
+    what = _some(names) if names else "the files that describe the others"
+    return (
+        f"The workers did not find the same files in {url}; they differ in {what}. All nodes must see the same "
+        "files there, and nothing may write to them meanwhile."
+    )
+
+
+def _some(names: Sequence[str]) -> str:
+    more = len(names) - MAX_NAMED
+    return ", ".join(names[:MAX_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+
+
+def _bounded(notes: Sequence[str]) -> tuple[str, ...]:
+    if len(notes) > MAX_NOTES:
+        more = len(notes) - MAX_NOTES + 1
+        notes = [*notes[: MAX_NOTES - 1], f"'distroml dataset show' has {more} more warnings."]
+    return tuple(
+        one if len(one) <= MAX_NOTE_CHARACTERS else f"{one[: MAX_NOTE_CHARACTERS - 1]}…"
+        for one in notes
+    )
+
+
+def _decoded(what: str, data: bytes, kind: type[_T]) -> _T:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except UNDECODABLE as error:
+        raise InvalidDataset(f"Its job has left {what}, which cannot be read: {error}.") from None
