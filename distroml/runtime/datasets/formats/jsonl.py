@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, BinaryIO, Final
 
 import msgspec
@@ -19,12 +19,12 @@ from distroml.runtime.datasets.formats.interface import (
     Rows,
     Sample,
     Scanned,
-    Selection,
 )
 from distroml.runtime.datasets.formats.lines import (
     BLANK,
     HEAD_BYTES,
     Cutter,
+    LineFormat,
     Records,
     longest,
     scan_text,
@@ -104,14 +104,8 @@ def _either(one: str, other: str) -> str:
     return "float64" if types == {"int64", "float64"} else "mixed"
 
 
-class JsonLines:
+class JsonLines(LineFormat):
     name = "jsonl"
-    options: tuple[str, ...] = ("encoding",)
-
-    def select(
-        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
-    ) -> Selection:
-        return Selection(list(names))
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]

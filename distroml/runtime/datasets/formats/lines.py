@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import encodings
-from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Cut, Scanned
+from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Cut, Scanned, Selection
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
 
 MAX_LINE_BYTES = 2**28
@@ -126,6 +127,18 @@ class Cutter:
         if self._left_out:
             self._scanned.note["left_out"] = np.array(self._left_out, "<i8").tobytes()
         return self._scanned
+
+
+class LineFormat:
+    """What a format of lines has without more ado."""
+
+    options: tuple[str, ...] = ("encoding",)
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        refuse_mixed_splits(names, parsing)
+        return Selection(list(names))
 
 
 def scan_text(

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from typing import Any, BinaryIO, Final
 
 from distroml.datasets import Parsing
 from distroml.runtime.datasets.formats.encodings import is_utf8
-from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, Scanned, Selection
-from distroml.runtime.datasets.formats.lines import BLANK, Cutter, Records, scan_text
+from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, Scanned
+from distroml.runtime.datasets.formats.lines import BLANK, Cutter, LineFormat, Records, scan_text
 from distroml.runtime.datasets.index import Field
 
 _FIELDS: Final = (Field("text", "string"),)
@@ -20,14 +19,8 @@ class _Lines(Records):
         return {"text": line.decode().rstrip("\r\n\x1a")}
 
 
-class Text:
+class Text(LineFormat):
     name = "text"
-    options: tuple[str, ...] = ("encoding",)
-
-    def select(
-        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
-    ) -> Selection:
-        return Selection(list(names))
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]

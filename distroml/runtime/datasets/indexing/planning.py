@@ -18,7 +18,7 @@ from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import name_problem
 from distroml.runtime.datasets.indexing import choosing
 from distroml.runtime.datasets.indexing.choosing import some
-from distroml.runtime.datasets.indexing.streams import patiently, read_range
+from distroml.runtime.datasets.indexing.streams import once_back, read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_FILES = 10_000_000
@@ -75,7 +75,7 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
 
 
 def _listed(store: DataStore) -> list[Listed]:
-    listed = patiently(lambda: list(islice(store.list(), MAX_FILES + 1)))
+    listed = once_back(lambda: list(islice(store.list(), MAX_FILES + 1)))
     if len(listed) > MAX_FILES:
         raise InvalidDataset(
             f"{store.url} has more than {MAX_FILES:,} files. Register its folders one by one, or pack the files "

@@ -25,7 +25,7 @@ _log: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-def patiently(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
+def once_back(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
     """The answer of a store, which is asked again while it is away.
 
     Raises:
@@ -55,7 +55,7 @@ def read_range(
     given_up: threading.Event | None = None,
 ) -> bytes:
     """Bytes of a file. Raises ``DatasetChanged`` if it no longer has the size with which it was listed."""
-    data, file_bytes = patiently(lambda: store.read(file.name, offset, length), given_up)
+    data, file_bytes = once_back(lambda: store.read(file.name, offset, length), given_up)
     if file_bytes != file.size_bytes or len(data) != min(length, file_bytes - offset):
         raise DatasetChanged(
             f"{file.name} changed while it was registered: it had {file.size_bytes:,} bytes, and now has "

@@ -1,0 +1,237 @@
+"""Tables as text, with commas, semicolons, tabs or bars between their values: a sample for each row.
+
+Python's ``csv`` reads the rows, ``csv_layout`` finds delimiter and header, and ``csv_values`` the types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Final
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats import csv_layout, csv_values
+from distroml.runtime.datasets.formats.csv_layout import Dialect, Layout, Record, filled
+from distroml.runtime.datasets.formats.encodings import is_utf8
+from distroml.runtime.datasets.formats.interface import BrokenSample, Chunk, Rows, Sample, Scanned
+from distroml.runtime.datasets.formats.lines import (
+    BLANK,
+    HEAD_BYTES,
+    Cutter,
+    LineFormat,
+    Records,
+    kept_lines,
+    scan_text,
+)
+from distroml.runtime.datasets.index import Field
+
+_LINES_TO_TELL: Final = 50
+
+
+class Csv(LineFormat):
+    name = "csv"
+    options = ("encoding", "delimiter", "decimal", "header_line")
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_text(name, stream, parsing, _scan)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        settled, decimal = csv_values.settled(fields)
+        return settled, {"columns": [[one.name, one.type] for one in settled], "decimal": decimal}
+
+    def decode(self, chunk: Chunk) -> Rows:
+        return _Table(chunk)
+
+
+class _Table(Records):
+    def __init__(self, chunk: Chunk) -> None:
+        self._dialect = dialect = Dialect(*chunk.note["dialect"])
+        self._is_plain = not dialect.is_spaced
+        has_quotes = dialect.has_quotes and b'"' in chunk.data
+        super().__init__(
+            chunk, _joined(kept_lines(chunk), dialect, chunk.rows) if has_quotes else None
+        )
+        places = {name: place for place, name in enumerate(chunk.note["columns"])}
+        self._padding = [""] * len(places)
+        decimals = chunk.note["decimals"].replace("?", chunk.settings["decimal"])
+        self._columns = [
+            (name, places[name], csv_values.converter(type, decimals[places[name]]))
+            for name, type in chunk.settings["columns"]
+        ]
+
+    def __getitem__(self, row: int, /) -> Sample:
+        record = self.data[self.borders[row] : self.borders[row + 1]].decode().rstrip("\r\n\x1a")
+        if self._is_plain and '"' not in record:
+            cells = record.split(self._dialect.delimiter)
+        else:
+            cells = next(csv_layout.reader((record,), self._dialect))
+        if len(cells) < len(self._padding):
+            cells += self._padding
+        return {name: convert(cells[place]) for name, place, convert in self._columns}
+
+
+def _joined(lines: list[bytes], dialect: Dialect, rows: int) -> list[bytes]:
+    """The records in lines that hold nothing else, but for empty ones."""
+    records = [line for line in lines if line.strip(BLANK)]
+    if len(records) == rows:
+        return records
+    found = csv_layout.records(_texts(lines), dialect)
+    records = [b"".join(lines[one.first : one.first + one.lines]) for one in found]
+    return [record for record in records if record.strip(BLANK)]
+
+
+def _texts(lines: list[bytes]) -> list[str]:
+    texts = [line.decode(errors="replace") for line in lines]
+    if texts:
+        texts[-1] = texts[-1].rstrip("\x1a")
+    return texts
+
+
+def _scan(cutter: Cutter) -> Scanned:
+    layout = _layout(cutter)
+    if layout is None:
+        return Scanned()
+    if layout.dialect.delimiter != "\t":
+        return _Scan(cutter, layout).run()
+    # Between tabs, some programs put values into quotes, and to others a quote is a character like any other.
+    quoted = _attempt(cutter, layout)
+    best = quoted
+    if isinstance(quoted, BrokenSample) or quoted.skipped:
+        cutter.rewind()
+        literal = layout._replace(dialect=layout.dialect._replace(has_quotes=False))
+        best = min(quoted, _attempt(cutter, literal), key=_harm)
+    if isinstance(best, BrokenSample):
+        raise best
+    return best
+
+
+def _attempt(cutter: Cutter, layout: Layout) -> Scanned | BrokenSample:
+    try:
+        return _Scan(cutter, layout).run()
+    except BrokenSample as error:
+        return error
+
+
+def _harm(outcome: Scanned | BrokenSample) -> tuple[int, int]:
+    return (1, -outcome.finding.line) if isinstance(outcome, BrokenSample) else (0, outcome.skipped)
+
+
+def _layout(cutter: Cutter) -> Layout | None:
+    wanted, size_bytes = (cutter.parsing.header_line or 0) + _LINES_TO_TELL, HEAD_BYTES
+    while True:
+        lines = cutter.window(size_bytes)
+        is_enough = sum(1 for line in lines if line.strip(BLANK)) >= wanted
+        if is_enough or cutter.at_end or size_bytes >= csv_layout.MAX_RECORD_BYTES:
+            return csv_layout.layout_of(cutter.name, _texts(lines), cutter.parsing)
+        size_bytes *= 4
+
+
+class _Scan:
+    """One pass over the rows of a file."""
+
+    def __init__(self, cutter: Cutter, layout: Layout) -> None:
+        self._cutter, self._layout = cutter, layout
+        self._columns = csv_values.columns_named(layout.columns, cutter.parsing)
+        self._width = len(layout.columns)
+        self._needed = filled(layout.header) or self._width
+        """A row may lack the cells below empty ones at the header's end."""
+
+    def run(self) -> Scanned:
+        cutter, size_bytes = self._cutter, self._cutter.parsing.chunk_bytes
+        while lines := cutter.window(size_bytes):
+            may_grow = not cutter.at_end and size_bytes < csv_layout.MAX_RECORD_BYTES
+            size_bytes = (
+                cutter.parsing.chunk_bytes if self._cut(lines, may_grow) else 2 * size_bytes
+            )
+        return self._scanned()
+
+    def _cut(self, lines: list[bytes], may_grow: bool) -> bool:
+        """Make a chunk of the whole records in these lines; False if the first goes on beyond them."""
+        cutter = self._cutter
+        top = min(max(self._layout.top + 1 - cutter.line, 0), len(lines))
+        cutter.pass_over(0, top)
+        whole = b"".join(lines)
+        is_sound = b"\0" not in whole and is_utf8(whole)
+        rows, numbers, sizes, end = [], [], [], len(lines)
+        for record in self._records(lines, top):
+            if record.is_open and (may_grow if record.first == 0 else not cutter.at_end):
+                end = record.first
+                break
+            data = (
+                lines[record.first]
+                if record.lines == 1
+                else b"".join(lines[record.first : record.first + record.lines])
+            )
+            if self._is_sample(record, data, is_sound):
+                rows.append(record.cells + [""] * (self._width - len(record.cells)))
+                numbers.append(cutter.line + record.first)
+                sizes.append(len(data))
+        for column, values in zip(self._columns, zip(*rows, strict=False), strict=False):
+            column.see(values, numbers)
+        if end:
+            cutter.cut(end, sizes)
+        return end > 0
+
+    def _records(self, lines: list[bytes], first: int) -> Iterator[Record]:
+        """A quote that is left open swallows lines up to the next one. Where that gives no row, they are read anew."""
+        texts = _texts(lines)
+        while first < len(lines):
+            for record in csv_layout.records(texts, self._layout.dialect, first):
+                if record.lines > 1 and not self._fits(record.cells):
+                    yield record._replace(lines=1)
+                    first = record.first + 1
+                    break
+                yield record
+            else:
+                return
+
+    def _fits(self, cells: list[str]) -> bool:
+        return len(cells) == self._width or (
+            len(cells) >= self._needed and filled(cells) <= self._width
+        )
+
+    def _is_sample(self, record: Record, data: bytes, is_sound: bool) -> bool:
+        cutter, cells = self._cutter, record.cells
+        if not data.strip(BLANK):
+            return False
+        if not record.problem and not filled(cells):  # as spreadsheets save an empty row
+            cutter.pass_over(record.first, record.lines)
+            return False
+        reason = (not is_sound and cutter.why_no_text(data)) or record.problem
+        if not reason and not self._fits(cells):
+            reason = (
+                f"it has {len(cells)} values, and the table {self._width} columns (if the table is misunderstood, "
+                "give --delimiter or --header-line)"
+            )
+        if not reason and cells == self._layout.header and self._width > 1:
+            reason = "it repeats the header"
+        if reason:
+            cutter.leave_out(record.first, reason, record.lines)
+        return not reason
+
+    def _scanned(self) -> Scanned:
+        layout, cutter = self._layout, self._cutter
+        columns = self._columns
+        while len(columns) > self._needed and not columns[-1].has_values:
+            columns.pop()  # a delimiter at the end of each line makes no column
+        fields, decimals = csv_values.concluded(columns, layout.dialect.delimiter, cutter.parsing)
+        scanned = cutter.scanned()
+        scanned.fields = tuple(fields)
+        scanned.note |= {
+            "dialect": list(layout.dialect),
+            "columns": [column.name for column in columns],
+            "decimals": decimals,
+        }
+        if layout.titles:
+            scanned.warnings.append(
+                f"{cutter.name}: the table begins in line {layout.titles + 1}, and what is above is passed over as its "
+                "title. If that is wrong, give --header-line or --delimiter."
+            )
+        scanned.warnings += [f"{cutter.name}, {told}" for one in columns for told in one.warnings]
+        return scanned
+
+
+FORMAT: Final = Csv()
