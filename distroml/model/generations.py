@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from distroml.model.owners import owners_in_order
+
 
 class Member(Struct, frozen=True, gc=False, array_like=True):
     """One rank of a generation and the slot that it occupies."""
@@ -40,6 +42,12 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """Its ranks are to save a checkpoint at a step boundary and end, since they have to leave their slots."""
     owners: tuple[int, ...] = ()
     """The rank that computes each logical shard; empty: they are dealt out in order."""
+    homes: tuple[tuple[int, str], ...] = ()
+    """While there are fewer ranks than logical shards: the shards that had to leave their nodes, each with that node."""
+
+    def owners_of(self, count: int) -> tuple[int, ...]:
+        """The rank of each of the job's ``count`` logical shards, also where the table is empty."""
+        return self.owners or owners_in_order(count, len(self.members))
 
     @property
     def places(self) -> tuple[Member, ...]:

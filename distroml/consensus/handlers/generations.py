@@ -27,12 +27,14 @@ from distroml.model import (
     BLAMELESS,
     LIMITABLE,
     TERMINAL,
+    Generation,
     Incident,
     Job,
     JobStatus,
     Member,
     NodeStatus,
 )
+from distroml.model.owners import owners_problem
 
 S = JobStatus
 _TRAINING = (S.RUNNING, S.CHECKPOINTING)
@@ -45,6 +47,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
         return _plan_generation(state, context, command)
     job = current_job(state, command.job_id, before, S.QUEUED, S.RECOVERING)
     _check_members(state, job, generation.members)
+    _check_owners(job, generation)
     newest = job.steps_in(job.origin())
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
@@ -83,6 +86,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
     if job.status is S.CHECKPOINTING and job.outgoing is None:
         raise Refused("wrong-status", f"job '{job.job_id}' is saving a checkpoint")
     _check_members(state, job, generation.members)
+    _check_owners(job, generation)
     return told(state, job, context, generation.reason, generation=generation, outgoing=job.at_work)
 
 
@@ -107,6 +111,15 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
         used[member.node] = used.get(member.node, 0) + 1
         if used[member.node] > node.slots:
             raise Refused("no-slot", f"node '{member.node}' has no free slot left")
+
+
+def _check_owners(job: Job, generation: Generation) -> None:
+    """Ranks would leave samples out, or wait for a shard that nobody computes."""
+    count = job.spec.resources.workers
+    if problem := owners_problem(generation.owners, count, len(generation.members)):
+        raise Refused("conflict", problem)
+    if not all(0 <= shard < count for shard, _ in generation.homes):
+        raise Refused("conflict", f"job '{job.job_id}' has only {count} logical shards")
 
 
 def _place_spares(state: ClusterState, context: Context, command: c.PlaceSpares) -> Change:

@@ -11,6 +11,8 @@ from distroml.consensus.handlers.change import Change, Context, Handlers, Refuse
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
 
+ROSTER_LEVEL: Final = 7
+
 
 def _register_node(state: ClusterState, context: Context, command: c.RegisterNode) -> Change:
     known = state.nodes.get(command.name)
@@ -37,8 +39,16 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         workers_since=command.workers_since,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
-    changed = replace(state, nodes={**nodes, node.name: node}, proposers=proposers)
+    changed = _with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})
     return Change(changed, (event,))
+
+
+def _with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
+    if state.level < ROSTER_LEVEL:
+        return replace(state, nodes=nodes)
+    # Just after the level was raised the roster is empty, and readers have placed files by the nodes as they were.
+    roster = state.roster.following(state.nodes).following(nodes)
+    return replace(state, nodes=nodes, roster=roster)
 
 
 def _longest_gone(state: ClusterState) -> str:
@@ -78,7 +88,7 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     event = new_event(
         context, "node", node=node.name, status=changed.status.value, reason=command.reason
     )
-    return Change(replace(state, nodes={**state.nodes, node.name: changed}), (event,))
+    return Change(_with_nodes(state, {**state.nodes, node.name: changed}), (event,))
 
 
 def _changed(node: Node, context: Context, command: c.SetNodeStatus) -> Node:

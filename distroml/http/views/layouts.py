@@ -38,7 +38,8 @@ def layout_view(job: Job) -> LayoutView | None:
         return None
     layout = None
     if has_pieces(spec) and job.status in ASSIGNED and job.generation is not None:
-        layout = layout_of(spec, [member.node for member in job.generation.members])
+        nodes = [member.node for member in job.generation.members]
+        layout = layout_of(spec, nodes, job.generation.owners)
     sizes = dataclasses.asdict(mesh_of(spec)) if kind in MESH_AXES else {}
     return LayoutView(
         strategy=kind,

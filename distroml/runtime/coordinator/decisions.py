@@ -60,6 +60,8 @@ class Turn(Struct, frozen=True, kw_only=True):
     settings: ReconcilerSettings
     survey: Survey
     schedule: Schedule
+    level: int
+    """Of the cluster."""
     changes: dict[str, Placement] = {}
     """Target placement of ranks and spares for the running jobs that should change."""
 

@@ -32,6 +32,7 @@ from distroml.runtime.coordinator.facts import (
 from distroml.runtime.coordinator.holders import affinity_of, hold_all_pieces
 from distroml.runtime.coordinator.node_survey import Survey
 from distroml.runtime.coordinator.occupancy import may_go_on
+from distroml.runtime.coordinator.owners import OWNERS_LEVEL, Ownership, ownership
 from distroml.runtime.coordinator.placement import Placement, Request, describe, side_by_side
 from distroml.runtime.layout.placement import has_pieces, layout_of
 
@@ -165,7 +166,7 @@ def _have_all_pieces(job: Job, survivors: _Left) -> bool:
     if failed is None or failed.running_at is None:
         return False
     holders = (member for member, fact in survivors if fact.generation == failed.number)
-    return hold_all_pieces(job.spec, failed.members, holders)
+    return hold_all_pieces(job.spec, failed, holders)
 
 
 def on_recovering(turn: Turn, job: Job) -> list[Decision]:
@@ -192,11 +193,13 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
     if job.spec.script is not None:
         placement, done = side_by_side(placement), None
+    owned = _ownership(turn, job, placement, planned=False)
+    placement = owned.placement
     newest = job.origin()
     number = job.generation_number + 1
     saved = job.steps_in(newest)
     source = _source_text(job, placement, done)
-    reason = f"generation {number}: {describe(placement.members)}{source}{_warning(job, placement)}"
+    reason = f"generation {number}: {describe(placement.members)}{source}{_remarks(job, owned)}"
     generation = Generation(
         number=number,
         members=placement.members,
@@ -207,6 +210,8 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         resume_step=max(saved, done or 0),
         checkpoint_step=newest.step if newest else None,
         from_initial=newest is not None and newest is job.initial,
+        owners=owned.owners,
+        homes=owned.homes,
     )
     return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
 
@@ -231,10 +236,16 @@ def _source_text(job: Job, placement: Placement, done: int | None) -> str:
     return f"{source}, since a piece of its state has no holder left"
 
 
-def _warning(job: Job, placement: Placement) -> str:
-    layout = layout_of(job.spec, [member.node for member in placement.members])
-    warning = layout.warning(saves=job.spec.saves)
-    return warning and f"; {warning}"
+def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> Ownership:
+    if turn.level < OWNERS_LEVEL:
+        return Ownership(placement)
+    return ownership(job.spec, job.at_work, placement, planned=planned)
+
+
+def _remarks(job: Job, owned: Ownership) -> str:
+    layout = layout_of(job.spec, [one.node for one in owned.placement.members], owned.owners)
+    moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
+    return "".join(f"; {one}" for one in (moves, layout.warning(saves=job.spec.saves)) if one)
 
 
 def _initial_text(job: Job) -> str:
@@ -264,8 +275,8 @@ def change(turn: Turn, run: Running) -> list[Decision]:
         return [Decision(action=command, reason=reason)]
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
-    what = f"{verb} {describe(placement.members)}{_warning(job, placement)}"
-    return [_plan(turn, run, placement, what)]
+    owned = _ownership(turn, job, placement, planned=True)
+    return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{_remarks(job, owned)}")]
 
 
 def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
@@ -274,11 +285,12 @@ def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
     if outgoing is None:
         return []
     placement = Placement(outgoing.members, spares=outgoing.spares)
-    return [_plan(turn, run, placement, clip(f"stays as it was: {why}", MAX_REASON_BYTES))]
+    owned = Ownership(placement, outgoing.owners, outgoing.homes)
+    return [_plan(turn, run, owned, clip(f"stays as it was: {why}", MAX_REASON_BYTES))]
 
 
-def _plan(turn: Turn, run: Running, placement: Placement, what: str) -> Decision:
-    newest = run.job.origin()
+def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
+    placement, newest = owned.placement, run.job.origin()
     number = run.job.generation_number + 1
     reason = f"generation {number} {what}"
     generation = Generation(
@@ -292,6 +304,8 @@ def _plan(turn: Turn, run: Running, placement: Placement, what: str) -> Decision
         resume_step=at_work(run.job, turn.facts).highest_step,
         checkpoint_step=newest.step if newest else None,
         from_initial=newest is not None and newest is run.job.initial,
+        owners=owned.owners,
+        homes=owned.homes,
     )
     command = FormGeneration(job_id=run.job.job_id, generation=generation)
     return Decision(action=command, reason=reason)

@@ -1,6 +1,6 @@
 """What the coordinator knows of a state in pieces: which ranks can be spared, and which had better share a node.
 
-Pure. It follows from a generation's members by the function that its ranks use themselves, so nothing has to be reported.
+Pure. It follows from a generation's members and owners by the function that its ranks use themselves, so nothing has to be reported.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
-from distroml.model import Member
+from distroml.model import Generation, Member
 from distroml.runtime.layout.mesh import mesh_of
 from distroml.runtime.layout.placement import has_pieces, layout_of
 from distroml.spec import JobSpec
 
 
-def hold_all_pieces(spec: JobSpec, members: Sequence[Member], some: Iterable[Member]) -> bool:
+def hold_all_pieces(spec: JobSpec, generation: Generation, some: Iterable[Member]) -> bool:
     """Whether ``some`` of the members of a generation that trains have each piece between them."""
-    layout = layout_of(spec, [one.node for one in members])
+    layout = layout_of(spec, [one.node for one in generation.members], generation.owners)
     return not layout.missing_from({one.rank for one in some})
 
 

@@ -90,6 +90,8 @@ class Placement(Struct, frozen=True):
     joining: tuple[int, ...] = ()
     """Ranks of newcomers."""
     spares: tuple[Member, ...] = ()
+    renumbered: tuple[tuple[int, int], ...] = ()
+    """Survivors that could not keep their ranks: the new one and the former."""
 
 
 def place_alike(
@@ -297,18 +299,19 @@ def _numbered(
     """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
     gaps."""
     placed: dict[int, str] = {}
-    renumbered: list[str] = []
+    renumbered: list[Member] = []
     for one in kept:
         if one.rank < size and one.rank not in placed:
             placed[one.rank] = one.node
         else:
-            renumbered.append(one.node)
+            renumbered.append(one)
     newcomers = [node for node, count in counts.items() for _ in range(count)]
     gaps = [rank for rank in range(size) if rank not in placed]
-    placed |= dict(zip(gaps, [*renumbered, *newcomers], strict=True))
+    placed |= dict(zip(gaps, [*(one.node for one in renumbered), *newcomers], strict=True))
     incarnations = {one.node: one.incarnation for one in kept}
     incarnations |= {node: host.incarnation for node, host in hosts.items()}
     members = locally_ranked(
         Member(rank, 0, node, incarnations[node]) for rank, node in placed.items()
     )
-    return Placement(members, joining=tuple(gaps[len(renumbered) :]))
+    former = tuple((rank, one.rank) for rank, one in zip(gaps, renumbered, strict=False))
+    return Placement(members, joining=tuple(gaps[len(renumbered) :]), renumbered=former)

@@ -173,7 +173,15 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
             returning_slots=seen.returning_slots,
             unfit=seen.without_slots,
         )
-    turn = Turn(active=active, facts=facts, now=now, settings=settings, survey=seen, schedule=plan)
+    turn = Turn(
+        active=active,
+        facts=facts,
+        now=now,
+        settings=settings,
+        survey=seen,
+        schedule=plan,
+        level=state.level,
+    )
     return replace(turn, changes={} if seen.unheard else changes(turn))
 
 

@@ -131,7 +131,7 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     if not going:
         return None
     staying = [member for member in members if member not in going]
-    if not hold_all_pieces(job.spec, members, staying):
+    if not hold_all_pieces(job.spec, job.generation, staying):
         return None  # it moves by way of a checkpoint (``vacating``)
     version = turn.survey.worker_protocol(members)
     free = room.free(members, version)

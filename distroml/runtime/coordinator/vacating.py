@@ -35,7 +35,7 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     views = [turn.survey.views.get(member.node) for member in members]
     lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
     stops = len(lasting) < len(members)
-    if stops and not (lasting and hold_all_pieces(spec, members, lasting)):
+    if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
         return True  # what is not saved now is lost, whether there is room elsewhere or not
     staying = [member for member in members if not turn.survey.to_move(member)]
     if len(staying) == len(members):
@@ -48,7 +48,7 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     own = turn.survey.worker_protocol(members)
     if own is None:
         return False
-    if not hold_all_pieces(spec, members, staying):
+    if not hold_all_pieces(spec, run.generation, staying):
         free[own] = free.get(own, 0) + len(staying)
     elif free.pop(own, 0) > 0:
         return False

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from distroml.runtime.data.order import rank_slice
+from distroml.model.owners import owners_in_order
 from distroml.runtime.layout.mesh import mesh_of
 from distroml.runtime.layout.pieces import Layout
 from distroml.spec import JobSpec
@@ -22,8 +22,8 @@ def has_pieces(spec: JobSpec) -> bool:
     return spec.distributed.kind != "data_parallel" or spec.compression.has_error_feedback
 
 
-def layout_of(spec: JobSpec, nodes: Sequence[str]) -> Layout:
-    """Where the pieces of a job are when rank r runs on ``nodes[r]``.
+def layout_of(spec: JobSpec, nodes: Sequence[str], owners: tuple[int, ...] = ()) -> Layout:
+    """Where the pieces of a job are when rank r runs on ``nodes[r]``, and rank ``owners[s]`` computes logical shard s.
 
     Each piece is on ``distributed.copies`` nodes and ranks at least, as far as there are so many.
 
@@ -35,12 +35,14 @@ def layout_of(spec: JobSpec, nodes: Sequence[str]) -> Layout:
     workers = spec.resources.workers
     if not 1 <= len(nodes) <= workers:
         raise ValueError(f"a job of {workers} workers cannot have {len(nodes)} ranks")
-    return _layout(_positions(spec), workers, tuple(nodes), spec.distributed.copies)
+    rank_at = owners or owners_in_order(workers, len(nodes))
+    return _layout(_positions(spec), rank_at, tuple(nodes), spec.distributed.copies)
 
 
 def layout_of_shards(count: int, nodes: Sequence[str], copies: int) -> Layout:
     """The same without a specification, for one piece with each of ``count`` logical shards."""
-    return _layout(tuple((shard,) for shard in range(count)), count, tuple(nodes), copies)
+    positions = tuple((shard,) for shard in range(count))
+    return _layout(positions, owners_in_order(count, len(nodes)), tuple(nodes), copies)
 
 
 def _positions(spec: JobSpec) -> tuple[Sequence[int], ...]:
@@ -58,11 +60,12 @@ def _positions(spec: JobSpec) -> tuple[Sequence[int], ...]:
 
 @functools.lru_cache(maxsize=MAX_CACHED_LAYOUTS)
 def _layout(
-    positions: tuple[Sequence[int], ...], workers: int, nodes: tuple[str, ...], copies: int
+    positions: tuple[Sequence[int], ...],
+    rank_at: tuple[int, ...],
+    nodes: tuple[str, ...],
+    copies: int,
 ) -> Layout:
     """Cached, since the coordinator asks at each of its turns."""
-    ranks = range(len(nodes))
-    rank_at = [rank for rank in ranks for _ in range(*rank_slice(workers, rank, len(nodes)))]
     holders = [list(dict.fromkeys(rank_at[at] for at in needing)) for needing in positions]
     _add_buddies(holders, nodes, copies)
     return Layout(nodes=nodes, holders=tuple(map(tuple, holders)))

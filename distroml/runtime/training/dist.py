@@ -83,14 +83,14 @@ class Dist(Exchanges):
         group: RankGroup,
         logical_shards: int | None = None,
         *,
+        owners: tuple[int, ...] = (),
         meetings: Meetings | None = None,
         local_rank: int = 0,
         device: torch.device = CPU,
     ) -> None:
         count = logical_shards or group.world_size
-        super().__init__(
-            group, LogicalShards(count, group.rank, group.world_size), meetings, device
-        )
+        shards = LogicalShards(count, group.rank, group.world_size, owners)
+        super().__init__(group, shards, meetings, device)
         self.local_rank = local_rank
         self.shard = self.shards.mine[0]
         self.step = 0
@@ -189,7 +189,8 @@ class Dist(Exchanges):
         if step.calls > 1 and not self._has_one_part:
             raise step_checks.needs_one_part("calls dist.backward several times")
         if step.calls > 1:
-            step.notes[step.place] = ShardNote(step.shards[step.place].ids_digest)
+            shard = step.shards[step.place]
+            step.notes[step.place] = ShardNote(shard.ids_digest, shard.data_wait_s)
         parameters = self._trained.all
         self._follow_the_model()
         if self.has_moved or parameters is not self._trained.all:
@@ -247,7 +248,7 @@ class Dist(Exchanges):
             step_checks.warn_of_additions(state)
         start = StepStart(state, self._trained.modules.values(), may_repeat=self._may_repeat)
         self._may_repeat = False
-        notes = [ShardNote(one.ids_digest) for one in shards]
+        notes = [ShardNote(one.ids_digest, one.data_wait_s) for one in shards]
         self._current = OpenStep(state, self.step, shards, flags, ready, start, notes)
         self._gradients.put_back(state)
         self._versions = self._trained.versions()

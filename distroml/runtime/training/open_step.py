@@ -104,7 +104,7 @@ class NoteRows:
     def by_shard(self, gathered: Tensor) -> Tensor:
         """Rows of all ranks, [world_size, most, width], as rows of all shards."""
         rows = gathered.reshape(-1, gathered.shape[-1])
-        return rows if self._shards.most == 1 else rows[self._shards.rows()]
+        return rows if self._shards.is_one_to_one else rows[self._shards.padded_rows]
 
     def read(self, step: OpenStep, rows: Tensor) -> StepTotals:
         """The totals of the rows of all shards. The model gets their running statistics."""

@@ -79,7 +79,7 @@ class StepMetrics:
                 del self.values["loss"]  # better to show no loss than a different kind
             raise
         _check_same_names(rows, further, dist.rank)
-        loss, means = _means(rows)
+        loss, means = _means([rows[rank] for rank in dist.shards.ranks_in_order])
         self.values.update(zip(sorted(further), means, strict=False))
         return self._judge(loss, own_loss)
 
@@ -129,7 +129,7 @@ def _row(further: Mapping[str, float], samples: int, loss: float | None) -> list
 
 def _means(rows: Sequence[Sequence[float]]) -> tuple[float | None, list[float]]:
     """The means of the loss (None unless all ranks have one) and of the metrics over all samples,
-    summed in rank order."""
+    summed in the order of the rows."""
     _, samples, with_loss, loss, *sums = (sum(column) for column in zip(*rows, strict=True))
     if not samples:
         return None, []

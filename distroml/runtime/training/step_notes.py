@@ -34,6 +34,7 @@ class Fixed(NamedTuple):
     parameters: float
     options: float
     """A hash of the optimizers' options when the step began."""
+    data_wait_s: float
 
 
 FIXED_BYTES = 8 * len(Fixed._fields)
@@ -56,6 +57,8 @@ class StepTotals:
     """Whether a rank was still writing an earlier shard."""
     agree: bool = True
     """Whether all had the same parameters, as far as they looked."""
+    data_wait_s: float = 0.0
+    """The longest that a rank waited for a registered dataset."""
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
         """Combine these totals, of a step's latest backward pass, with those of its earlier
@@ -72,6 +75,7 @@ class ShardNote:
     """One logical shard of a step, while its parts are computed."""
 
     ids: tuple[float, float] = NO_IDS
+    data_wait_s: float = 0.0
     loss_sum: float = 0.0
     samples: int = 0
     sums: dict[str, float] = field(default_factory=dict)
@@ -104,7 +108,8 @@ def write(
 ) -> None:
     """Pack ``note`` into the bytes of ``row``."""
     fixed = Fixed(
-        step, note.loss_sum, note.samples, flags, waited_s, *note.ids, save_request, note.parameters, options
+        step, note.loss_sum, note.samples, flags, waited_s, *note.ids, save_request, note.parameters, options,
+        note.data_wait_s,
     )  # fmt: skip
     values = [*fixed, *(note.sums[name] for name in sorted(note.sums))]
     row.copy_(torch.tensor(values, dtype=torch.float64).view(torch.uint8))
@@ -153,5 +158,6 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         least_waited_s=min(note.waited_s for note in notes),
         save_request=int(min(note.save_request for note in notes)),
         agree=len({note.parameters for note in notes}) == 1,
+        data_wait_s=max(note.data_wait_s for note in notes),
     )
     return totals, [note.samples for note in notes]

@@ -15,10 +15,13 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.model import Checkpoint
+from distroml.model import Checkpoint, Generation
 from distroml.reports import ShardFact, WorkerOutcome
 from distroml.runtime.checkpoint.commit import write_manifest
+from distroml.runtime.coordinator.owners import ownership
+from distroml.runtime.coordinator.placement import Placement
 from distroml.spec import JobSpec, convert_spec
+from tests.builders import members
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 
 ALL: Final = "*"
@@ -119,12 +122,14 @@ def play(
     *events: Kill | Resize,
     nodes: Sequence[str] = "",
     checkpoint: Checkpoint | None = None,
+    owners: tuple[int, ...] = (),
 ) -> Played:
     """Run a job to its end; each event ends one generation.
 
     Args:
         nodes: the node of each first rank, such as "aabb"; by default each worker has its own.
         checkpoint: to begin with.
+        owners: the table of the first generation; later ones are the coordinator's.
     """
     placements = [list(nodes or "abcdefghijklmnop"[: spec.resources.workers])]
     for event in events:
@@ -133,7 +138,7 @@ def play(
     run, environment = _Run(agent, spec, checkpoint), agent.env
     agent.env = environment | {"TRIPWIRE": run.wires(events, placements)}
     try:
-        run.form(placements[0], placements[0])
+        run.form(placements[0], placements[0], owners=owners)
         for event, before, after in zip(events, placements, placements[1:], strict=False):
             run.undergo(event, before, after)
         return run.finish()
@@ -162,6 +167,7 @@ class _Run:
         self._id, self._generation = agent.new_run(), 0
         self._played = Played(checkpoint=checkpoint)
         self._resume_step = checkpoint.step if checkpoint else 0
+        self._before: Generation | None = None
         self._directory = agent.directory / f"{self._id}-wires"
         self._directory.mkdir()
 
@@ -177,9 +183,17 @@ class _Run:
         told = {"entrypoint": self._entrypoint, "directory": str(self._directory), "wires": wires}
         return json.dumps(told)
 
-    def form(self, seats: Sequence[int | str], nodes: list[str], *, planned: bool = False) -> None:
+    def form(
+        self,
+        seats: Sequence[int | str],
+        nodes: list[str],
+        *,
+        planned: bool = False,
+        owners: tuple[int, ...] = (),
+    ) -> None:
         played = self._played
         self._generation += 1
+        self._before = self._next(seats, nodes, owners)
         played.ranks = self._agent.form(
             self._spec,
             self._id,
@@ -188,6 +202,23 @@ class _Run:
             checkpoint=played.checkpoint,
             at_boundary=planned,
             nodes=nodes,
+            owners=self._before.owners,
+        )
+
+    def _next(
+        self, seats: Sequence[int | str], nodes: list[str], owners: tuple[int, ...]
+    ) -> Generation:
+        former = {rank: seat for rank, seat in enumerate(seats) if isinstance(seat, int)}
+        joining = tuple(rank for rank in range(len(seats)) if rank not in former)
+        placement = Placement(members(*nodes), joining, renumbered=tuple(former.items()))
+        owned = ownership(self._spec, self._before, placement, planned=True)  # keeps the numbers
+        return Generation(
+            number=self._generation,
+            members=placement.members,
+            formed_at=0.0,
+            reason="",
+            owners=owners or owned.owners,
+            homes=owned.homes,
         )
 
     def undergo(self, event: Kill | Resize, before: list[str], after: list[str]) -> None:

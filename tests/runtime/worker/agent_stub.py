@@ -155,6 +155,7 @@ class AgentStub:
         at_boundary: bool = False,
         resume_step: int = 0,
         nodes: Sequence[str] = (),
+        owners: tuple[int, ...] = (),
     ) -> Join:
         return Join(
             generation=generation,
@@ -165,6 +166,7 @@ class AgentStub:
             at_boundary=at_boundary,
             resume_step=resume_step,
             nodes=tuple(nodes) or ("stub",) * world_size,
+            owners=owners,
         )
 
     def plan(self, spec: JobSpec, run_id: str = "run-0", join: Join | None = None) -> WorkerPlan:
@@ -218,6 +220,7 @@ class AgentStub:
         at_boundary: bool = False,
         resume_step: int = 0,
         nodes: Sequence[str] = (),
+        owners: tuple[int, ...] = (),
     ) -> list[StubWorker]:
         """Make ``members`` the ranks of a generation, in this order; None is a new process."""
         ranks = []
@@ -230,6 +233,7 @@ class AgentStub:
                 at_boundary=at_boundary and member is not None,
                 resume_step=resume_step,
                 nodes=nodes,
+                owners=owners,
             )
             if member is None:
                 ranks.append(self.spawn(self.plan(spec, run_id, join)))

@@ -54,9 +54,7 @@ class Wire:
                 [size * width for size in shards.sizes],
                 [rows.numel()] * shards.world_size,
             )
-        senders = [shard for rank in range(shards.world_size) for shard in shards.of_rank(rank)]
-        by_shard = dict(zip(senders, gathered, strict=True))
-        return [by_shard[shard] for shard in range(shards.count)]
+        return [gathered[row] for row in shards.packed_rows]
 
 
 def _placeholder(like: Tensor, dtype: torch.dtype) -> nn.Parameter:

@@ -102,7 +102,7 @@ class DecoupledTraining(Training):
         """Begin the next step: its batches, by logical shard."""
         self.dist.group.check()
         began_s, step = time.perf_counter(), self.state.step
-        batches = self.source.at(step, self._readers())
+        batches = self._batches(self._readers())
         first, data = batches[0], dict(self.source.values())
         data_s = time.perf_counter() - began_s
         tentative = Tentative(step + 1, first.epoch, first.ends_epoch, data, began_s, data_s)
@@ -124,7 +124,13 @@ class DecoupledTraining(Training):
         means = first_of(totals.metrics | as_metrics(returned, "train_step"), MAX_METRICS_OF_STEP)
         means["loss"] = totals.loss if loss is None else loss
         tentative.shards[shard] = ShardReport(
-            batch.samples, batch.ids_digest, means, solo.options_digest, batch.ends_epoch, stop
+            batch.samples,
+            batch.ids_digest,
+            means,
+            solo.options_digest,
+            batch.ends_epoch,
+            stop,
+            batch.data_wait_s,
         )
 
     def _end(self, tentative: Tentative) -> None:
@@ -155,12 +161,14 @@ class DecoupledTraining(Training):
         if any(one.stop for one in shards):
             run.course.ended = run.course.ended or said_in("train_step", step)
         step_s, self._waited_s = tentative.own_s + waited_s, waited_s
-        self.clock.add(step_s, tentative.data_s, waited_s, of_all.waited_s)
+        own_s = self._if_registered(max(one.data_wait_s for one in tentative.shards.values()))
+        self.clock.add(step_s, tentative.data_s, waited_s, of_all.waited_s, own_s)
         means = means_of(shards)
         values = {"loss": means.pop("loss"), **first_of(means, MAX_METRICS_OF_STEP)}
         run.note(values)
         throughput = sum(one.samples for one in shards) / step_s
         speed = {"lr": tentative.lr, "step_time": step_s, "throughput": throughput}
+        speed |= self._wait_metric(max(one.data_wait_s for one in shards))
         values = self._with_bytes(values | speed)
         self._tell(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
 

@@ -26,6 +26,7 @@ class ShardReport(Struct, frozen=True, array_like=True):
     ends_epoch: bool
     stop: bool
     """Whether ``train_step`` asked for the end of the run."""
+    data_wait_s: float = 0.0
 
 
 class Requests(Struct, frozen=True, array_like=True):

@@ -37,16 +37,17 @@ class HostSum:
         self._spans = [
             rank_slice(bucket.count, rank, shards.world_size) for rank in range(shards.world_size)
         ]
-        self._rows: list[Tensor] = []
-        """The gradients of all shards, in order."""
+        by_rank: list[Tensor] = []
         self._sums: list[Tensor] = []
         for rank, (piece, size) in enumerate(zip(pieces, shards.sizes, strict=True)):
             values = piece.view(dtype)
             rows = values[: size * width].view(size, width)
-            self._rows += rows
+            by_rank += rows
             self._sums.append(values[shards.most * width :])
             if rank == shards.rank:
                 self._own = rows
+        self._rows = [by_rank[row] for row in shards.packed_rows]
+        """The gradients of all shards, in order."""
         self._in_place = len(bucket.rows) == len(self._own)
         """Whether gradients arrive there; else the bucket has their sum over this rank's shards in its first row."""
         if self._in_place:

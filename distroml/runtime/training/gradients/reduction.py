@@ -94,10 +94,9 @@ class OrderedSum:
             packed[place, note_bytes:end].copy_(row.view(torch.uint8))
         gathered = self._memory(bucket, "gathered", copies.numel(), torch.uint8)
         self._short_line.all_gather_into(gathered, _first_for_all(copies.view(world, -1)))
-        rows = (
-            gathered.view(-1, width)[shards.rows()] if shards.most > 1 else gathered.view(-1, width)
-        )
-        rows = rows[: shards.count]
+        rows = gathered.view(-1, width)
+        if not shards.is_one_to_one:
+            rows = rows[shards.padded_rows]
         values = rows[:, note_bytes:end].view(bucket.rows.dtype)
         bucket.rows[0, : bucket.count].copy_(_add_in_order(values))
         return rows[:, :note_bytes]
@@ -122,7 +121,10 @@ class OrderedSum:
             received, sent, [size * part for size in shards.sizes], [own * part] * world
         )
         parts = received.view(shards.count, part)
-        _add_in_order(parts)
+        by_rank = parts.unbind()
+        total = _add_in_order([by_rank[row] for row in shards.packed_rows])
+        if shards.packed_rows[0] != 0:
+            parts[0].copy_(total)
         line.all_gather_into(bucket.rows[0, : part * world], _first_for_all(parts[:world]))
 
     def _memory(self, bucket: Bucket, use: str, size: int, dtype: torch.dtype) -> Tensor:
@@ -156,10 +158,10 @@ def _first_for_all(rows: Tensor) -> Tensor:
     return rows
 
 
-def _add_in_order(rows: Tensor) -> Tensor:
+def _add_in_order(rows: Tensor | list[Tensor]) -> Tensor:
     """The sum of the rows, from the first to the last, in place of the first."""
     total = rows[0]
-    if len(rows) > 1 and summing_dtype(rows.dtype) != rows.dtype:
+    if len(rows) > 1 and summing_dtype(total.dtype) != total.dtype:
         exact = total.float()
         for row in rows[1:]:
             exact.add_(row)

@@ -274,9 +274,9 @@ class GradientSync:
         # No computation is left to overlap with.
         stream = self._layout.stream
         self._reduce(self._layout.buckets[-1], stream.mark())
-        if not stream.finish(COLLECTIVE_TIMEOUT_S):
+        if not stream.finish(self._group.timeout_s):
             raise self._group.break_off(
-                "the exchange of gradients", f"no end within {COLLECTIVE_TIMEOUT_S:g} s"
+                "the exchange of gradients", f"no end within {self._group.timeout_s:g} s"
             )
 
     def _submit(self, bucket: Bucket) -> None:

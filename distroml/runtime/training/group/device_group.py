@@ -22,7 +22,7 @@ from torch import Tensor
 
 from distroml.runtime.training.group.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.group.device import has_finished
-from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
+from distroml.runtime.training.group.process_group import RankGroup
 
 PREFIX = "nccl"
 """Prefix of its keys in the generation's store."""
@@ -135,9 +135,9 @@ class DeviceGroup(Group):
     def _finish(self) -> None:
         if self._device.type == "cuda":
             with self.waiting():
-                if not has_finished(torch.cuda.current_stream(), COLLECTIVE_TIMEOUT_S):
+                if not has_finished(torch.cuda.current_stream(), self._group.timeout_s):
                     raise self._group.break_off(
-                        "a message", f"no end within {COLLECTIVE_TIMEOUT_S:g} s"
+                        "a message", f"no end within {self._group.timeout_s:g} s"
                     )
         self.check()
 
@@ -197,7 +197,7 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
     torch.cuda.empty_cache()  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
     options = c10d.ProcessGroupNCCL.Options()
-    options._timeout = timedelta(seconds=COLLECTIVE_TIMEOUT_S)
+    options._timeout = timedelta(seconds=group.timeout_s)
     backend = c10d.ProcessGroupNCCL(store, group.rank, group.world_size, options)
     handle = c10d.ProcessGroup(store, group.rank, group.world_size)
     handle._set_default_backend(c10d.ProcessGroup.BackendType.NCCL)

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary, proxy
 import torch
 from torch import Tensor
 
-from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
+from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.shared_memory import share
 
 OPEN_AFTER = 16
@@ -75,7 +75,7 @@ class HostLine:
     def _meet(self, pipes: _Pipes) -> None:
         try:
             with self._group.waiting():
-                pipes.meet()
+                pipes.meet(self._group.timeout_s)
         except OSError as error:
             raise self._group.break_off("barrier", str(error)) from error
         self._group.check()
@@ -106,7 +106,7 @@ class _Pipes:
         for other in others:
             self._events.register(other, select.POLLERR)  # its process has died
 
-    def meet(self) -> None:
+    def meet(self, timeout_s: float) -> None:
         """Bytes need no sender: one that is meant for the next barrier proves that all have come to this one."""
         with self._in_use:
             if self._closed:
@@ -115,9 +115,9 @@ class _Pipes:
                 os.write(other, _ARRIVED)
             missing = len(self._others)
             while missing:
-                ready = dict(self._events.poll(1000 * COLLECTIVE_TIMEOUT_S))
+                ready = dict(self._events.poll(1000 * timeout_s))
                 if not ready:
-                    raise TimeoutError(f"not all ranks came within {COLLECTIVE_TIMEOUT_S:g} s")
+                    raise TimeoutError(f"not all ranks came within {timeout_s:g} s")
                 came = os.read(self._reading, missing) if self._reading in ready else _LEFT
                 if _LEFT in came:
                     raise ConnectionResetError("connection closed by peer")

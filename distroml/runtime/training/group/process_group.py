@@ -66,6 +66,8 @@ class RankGroup(Group):
         self.on_abort: Callable[[str], None] = lambda reason: None
         """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
         self.host = host
+        self.patience_s = 0.0
+        """Added to its timeouts, for ranks that may wait for data. To be set before ``open``."""
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.RLock()
         self._pending: set[Operation] = set()
@@ -79,6 +81,11 @@ class RankGroup(Group):
         self._built = threading.Event()
         self._build_error: BaseException | None = None
 
+    @property
+    def timeout_s(self) -> float:
+        """For how long a collective waits for the other ranks."""
+        return COLLECTIVE_TIMEOUT_S + self.patience_s
+
     # --- life --------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
@@ -90,6 +97,7 @@ class RankGroup(Group):
         self.check()
         if self.world_size == 1:
             return
+        self.store.patience_s = self.patience_s
         with self._lock:
             self._before = frozenset(open_sockets())
         # In a thread of its own: the constructor cannot be interrupted, only abandoned.
@@ -106,7 +114,7 @@ class RankGroup(Group):
         try:
             options = c10d.ProcessGroupGloo._Options()
             options._devices = [c10d.ProcessGroupGloo.create_device(hostname=self.host)]
-            options._timeout = timedelta(seconds=COLLECTIVE_TIMEOUT_S)
+            options._timeout = timedelta(seconds=self.timeout_s)
             options._threads = GLOO_THREADS
             backend = c10d.ProcessGroupGloo(self.store, self.rank, self.world_size, options)
             handle = c10d.ProcessGroup(self.store, self.rank, self.world_size)

@@ -45,6 +45,8 @@ class RendezvousStore(c10d.Store):
         self._values: dict[str, bytes] = {}
         self._changed = threading.Condition()
         self._aborted = False
+        self.patience_s = 0.0
+        """Added to the timeout of each wait."""
 
     def feed(self, keys: dict[str, bytes]) -> None:
         """Take keys that other ranks published; those of other generations are ignored."""
@@ -73,6 +75,7 @@ class RendezvousStore(c10d.Store):
         self, keys: list[str], timeout: timedelta = timedelta(seconds=RENDEZVOUS_TIMEOUT_S)
     ) -> None:
         wanted = [self._prefix + key for key in keys]
+        timeout += timedelta(seconds=self.patience_s)
         with self._changed:
             complete = self._changed.wait_for(
                 lambda: self._aborted or all(key in self._values for key in wanted),

@@ -199,7 +199,7 @@ class ReduceScatter:
         anywhere = zip(names, used.any(dim=0).tolist(), strict=True)
         self._summed(frozenset(name for name, is_used in anywhere if is_used))
         self.waited_s += time.monotonic() - began_s
-        return rows.reshape(-1, notes.shape[1])[self._shards.rows()]
+        return rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
 
     def _reduce(self, bucket: Bucket) -> None:
         sums = self._sums

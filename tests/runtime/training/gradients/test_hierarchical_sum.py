@@ -63,6 +63,21 @@ def test_the_bits_are_those_of_shard_order_and_the_bytes_as_told(
     assert sum(run_ranks(len(hosts), work)) == told
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("owners", [(2, 0, 3, 1), (3, 1, 0, 2, 1, 3)])
+def test_each_way_to_add_up_follows_the_table_of_owners(
+    owners: tuple[int, ...], dtype: torch.dtype
+) -> None:
+    def work(group: RankGroup) -> None:
+        shards = LogicalShards(len(owners), group.rank, group.world_size, owners)
+        on_host, apart = OrderedSum(group, shards), OrderedSum(group.sub(group.ranks), shards)
+        for adder in (on_host, apart, HierarchicalSum(group, Topology("aabb", shards))):
+            for bucket in [bucket_of(shards, size, dtype) for size in (100, 2 * ELEMENTS)]:
+                check_sum(adder, bucket, shards)
+
+    run_ranks(4, work)
+
+
 @pytest.mark.parametrize(
     ("hosts", "tolerance", "copies", "said"),
     [
@@ -108,7 +123,7 @@ def test_a_job_on_two_hosts_loses_ranks_and_ends_as_on_one(agent: AgentStub) -> 
     spec = job(steps=26, model="mlp", model_options=model, checkpointing={"enabled": False})
     apart = replace(spec, entrypoint="tests.runtime.training.gradients.two_hosts:TwoHosts")
     kills = Kill(2, step=10, exchange=3), Kill(3, step=15, exchange=4, replace=False)
-    played = play(agent, apart, *kills)
+    played = play(agent, apart, *kills, nodes="aabb")
     assert played.digest == play(agent, spec).digest
     assert played.steps_lost == [0, 0]
     assert agent.log(played.ranks[0]).count("Sums between hosts are hierarchical") == 2

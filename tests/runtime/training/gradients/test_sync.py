@@ -301,6 +301,11 @@ def test_each_shard_has_one_rank(shards: int, world_size: int) -> None:
     assert {one.most for one in ranks} == {len(ranks[0].mine)}
 
 
+def test_a_table_that_leaves_a_rank_without_a_shard_is_refused() -> None:
+    with pytest.raises(ValueError, match="not the ranks 0 to 2"):
+        LogicalShards(4, 0, 3, (0, 1, 1, 0))
+
+
 def test_more_ranks_than_shards_are_refused() -> None:
     with pytest.raises(ValueError, match="3 ranks cannot share 2 logical shards"):
         LogicalShards(2, 0, 3)
