@@ -1,0 +1,294 @@
+"""The rows of a table of pyarrow as samples. What is slow is done once for each column, and little for a row.
+
+Nothing here starts threads, so a process may fork afterwards.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from bisect import bisect_right
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import accumulate
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import types
+
+from distroml.runtime.datasets.formats import pictures
+from distroml.runtime.datasets.formats.interface import Rows, Sample
+from distroml.runtime.datasets.formats.tally import Broken
+from distroml.runtime.datasets.index import Field
+
+UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
+"""What pyarrow raises for broken bytes."""
+_OBJECT_BYTES = 48
+"""About what Python adds to a value."""
+_MOST_LISTED_ROWS = 2**16
+"""Numbers of longer columns become objects only when they are asked for, which is a little slower."""
+
+Getter = Callable[[int], Any]
+Picture = Callable[[bytes], Any]
+
+
+def rows_of(table: pa.Table, constants: Sample, picture: Picture = pictures.pixels_of) -> Rows:
+    """``constants`` are added to each sample. ``picture`` is applied to the files in columns of images."""
+    features = features_of(table.schema)
+    parts = [_Batch(batch, features, constants, picture) for batch in batches_of(table)]
+    return parts[0] if len(parts) == 1 else _Joined(parts)
+
+
+def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
+    # Lists of more than 2^31 values, and some dictionaries, stay in parts.
+    with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        table = table.combine_chunks()
+    return [batch for batch in table.to_batches() if batch.num_rows]
+
+
+def features_of(schema: pa.Schema) -> dict[str, Any]:
+    """What Hugging Face says about the columns; only that tells an image from other bytes."""
+    try:
+        features = json.loads((schema.metadata or {})[b"huggingface"])["info"]["features"]
+    except (LookupError, ValueError, TypeError, RecursionError):
+        return {}
+    return features if isinstance(features, dict) else {}
+
+
+def fields_of(schema: pa.Schema) -> tuple[Field, ...]:
+    if twice := {name for name in schema.names if schema.names.count(name) > 1}:
+        raise Broken(f"it has several columns of the name {min(twice)!r}")
+    features = features_of(schema)
+    return tuple(Field(one.name, _named(one.type, features.get(one.name))) for one in schema)
+
+
+class _Batch:
+    def __init__(
+        self, batch: pa.RecordBatch, features: dict[str, Any], constants: Sample, picture: Picture
+    ) -> None:
+        self._columns = [
+            (name, _getter(column, features.get(name), picture))
+            for name, column in zip(batch.schema.names, batch.columns, strict=True)
+        ]
+        self._constants = constants
+        self.rows: int = batch.num_rows
+        self.size_bytes: int = batch.nbytes + _OBJECT_BYTES * batch.num_rows * batch.num_columns
+
+    def __getitem__(self, row: int, /) -> Sample:
+        sample = self._constants.copy()
+        for name, get in self._columns:
+            sample[name] = get(row)
+        return sample
+
+
+class _Joined:
+    def __init__(self, parts: list[_Batch]) -> None:
+        self._parts = parts
+        self._firsts = list(accumulate((part.rows for part in parts), initial=0))
+        self.size_bytes = sum(part.size_bytes for part in parts)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        part = bisect_right(self._firsts, row) - 1
+        return self._parts[part][row - self._firsts[part]]
+
+
+def _getter(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+    if types.is_null(column.type):
+        return lambda row: None
+    get = _present(column, feature, picture)
+    if not column.null_count:
+        return get
+    is_valid = _validity(column).tobytes()
+    return lambda row: get(row) if is_valid[row] else None
+
+
+def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+    """For the rows that are not null."""
+    kind = column.type
+    if _is_number(kind):
+        return _items(numbers_of(column))
+    if is_text(kind) or is_bytes(kind):
+        return _objects(column)
+    if isinstance(kind, pa.FixedShapeTensorType):
+        flat, axes = _getter(column.storage, None, picture), kind.permutation
+        return lambda row: np.array(np.reshape(flat(row), kind.shape).transpose(axes), order="C")
+    if isinstance(kind, pa.BaseExtensionType):
+        return _getter(column.storage, feature, picture)
+    if types.is_dictionary(kind):
+        value, place = _getter(column.dictionary, feature, picture), numbers_of(column.indices).item
+        return lambda row: value(place(row))
+    if types.is_struct(kind):
+        return _structs(column, feature, picture)
+    if is_list(kind) or types.is_map(kind):
+        return _lists(column, feature, picture)
+    return _others(column)
+
+
+def _items(values: NDArray[Any]) -> Getter:
+    get: Getter = values.tolist().__getitem__ if len(values) <= _MOST_LISTED_ROWS else values.item
+    return get
+
+
+def _objects(column: pa.Array) -> Getter:
+    return _items(without_views(column).to_numpy(zero_copy_only=False))
+
+
+def without_views(column: pa.Array) -> pa.Array:
+    """Polars writes strings as views, with which pyarrow can do little."""
+    if types.is_string_view(column.type):
+        return column.cast(pa.large_string())
+    return column.cast(pa.large_binary()) if types.is_binary_view(column.type) else column
+
+
+def _structs(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+    inner = feature if isinstance(feature, dict) else {}
+    parts = [
+        (one.name, _getter(column.field(at), inner.get(one.name), picture))
+        for at, one in enumerate(column.type)
+    ]
+    if not _is_image(column.type, feature):
+        return lambda row: {name: get(row) for name, get in parts}
+    file = dict(parts)["bytes"]
+
+    def image(row: int) -> Any:
+        if (data := file(row)) is None:
+            raise Broken("it has only the path of its image; save the dataset with images embedded")
+        return picture(data)
+
+    return image
+
+
+def _lists(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+    values, bounds = column.values, list_bounds(column)
+    if _is_number(values.type) and not values.null_count:
+        numbers, lengths = numbers_of(values), np.diff(bounds)
+        if len(lengths) and lengths.min() == lengths.max():
+            matrix = numbers[bounds[0] : bounds[-1]].reshape(len(lengths), lengths[0])
+            return lambda row: matrix[row].copy()
+        bound = _items(bounds)
+        return lambda row: numbers[bound(row) : bound(row + 1)].copy()
+    get, bound = _getter(values, _inner(feature), picture), _items(bounds)
+
+    def listed(row: int) -> list[Any]:
+        return [get(at) for at in range(bound(row), bound(row + 1))]
+
+    if types.is_map(column.type):
+        return lambda row: _mapping([tuple(entry.values()) for entry in listed(row)])
+    if _is_number(values.type):
+        dtype = numbers_of(values).dtype
+        return lambda row: found if None in (found := listed(row)) else np.array(found, dtype)
+    return (lambda row: _stacked(listed(row))) if is_list(values.type) else listed
+
+
+def list_bounds(column: pa.Array) -> NDArray[np.int64]:
+    """Where each row begins in ``column.values``, and where the last one ends."""
+    if types.is_fixed_size_list(column.type):
+        rows = np.arange(column.offset, column.offset + len(column) + 1)
+        return rows * int(column.type.list_size)
+    return numbers_of(column.offsets).astype(np.int64) if len(column) else np.zeros(1, np.int64)
+
+
+def _stacked(parts: list[Any]) -> Any:
+    is_regular = all(type(one) is np.ndarray and one.shape == parts[0].shape for one in parts)
+    return np.array(parts) if parts and is_regular else parts
+
+
+def _mapping(pairs: list[tuple[Any, ...]]) -> Any:
+    try:
+        return dict(pairs)
+    except TypeError:  # keys that are lists or structs
+        return pairs
+
+
+def _others(column: pa.Array) -> Getter:
+    """Times and decimals become what batches can hold: ISO 8601, seconds, floats."""
+    kind = column.type
+    if types.is_timestamp(kind) or types.is_date(kind):
+        times = column.to_numpy(zero_copy_only=False)
+        zone = "Z" if getattr(kind, "tz", None) else ""
+        return lambda row: f"{times[row]}{zone}"
+    if types.is_duration(kind):
+        return _items(column.to_numpy(zero_copy_only=False) / np.timedelta64(1, "s"))
+    if types.is_time(kind):
+        return _objects(column.cast(pa.string()))
+    if types.is_decimal(kind):
+        return lambda row: float(column[row].as_py())
+    return lambda row: column[row].as_py()
+
+
+def numbers_of(column: pa.Array) -> NDArray[Any]:
+    """Without a copy, and with anything in the place of nulls."""
+    bare = pa.Array.from_buffers(
+        column.type, len(column), [None, column.buffers()[1]], offset=column.offset
+    )
+    numbers: NDArray[Any] = bare.to_numpy(zero_copy_only=False)
+    return numbers
+
+
+def _validity(column: pa.Array) -> NDArray[np.uint8]:
+    bits = np.frombuffer(
+        column.buffers()[0], np.uint8, math.ceil((column.offset + len(column)) / 8)
+    )
+    return np.unpackbits(bits, bitorder="little")[column.offset :]
+
+
+def _named(kind: pa.DataType, feature: Any) -> str:
+    """The type as samples have it: how a writer chose to store strings or lists makes no difference."""
+    if isinstance(kind, pa.FixedShapeTensorType):
+        shape = [kind.shape[axis] for axis in kind.permutation or range(len(kind.shape))]
+        return f"{_named(kind.value_type, None)}{shape}"
+    if isinstance(kind, pa.BaseExtensionType):
+        return _named(kind.storage_type, feature)
+    if types.is_dictionary(kind):
+        return _named(kind.value_type, feature)
+    if _is_image(kind, feature):
+        return "image"
+    if types.is_struct(kind):
+        inner = feature if isinstance(feature, dict) else {}
+        parts = (f"{one.name}: {_named(one.type, inner.get(one.name))}" for one in kind)
+        return f"{{{', '.join(parts)}}}"
+    if types.is_map(kind):
+        return f"map<{_named(kind.key_type, None)}, {_named(kind.item_type, None)}>"
+    if is_list(kind):
+        return f"{_named(kind.value_type, _inner(feature))}[]"
+    if types.is_floating(kind):
+        return f"float{kind.bit_width}"
+    return "string" if is_text(kind) else "bytes" if is_bytes(kind) else str(kind)
+
+
+def _inner(feature: Any) -> Any:
+    """The feature of a list's values."""
+    if isinstance(feature, list):
+        return feature[0] if feature else None
+    return feature.get("feature") if isinstance(feature, dict) else None
+
+
+def _is_image(kind: pa.DataType, feature: Any) -> bool:
+    if not (isinstance(feature, dict) and feature.get("_type") == "Image"):
+        return False
+    has_files = types.is_struct(kind) and kind.get_field_index("bytes") >= 0
+    return bool(has_files and feature.get("decode", True))
+
+
+def _is_number(kind: pa.DataType) -> bool:
+    return bool(types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind))
+
+
+def is_text(kind: pa.DataType) -> bool:
+    return bool(types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind))
+
+
+def is_bytes(kind: pa.DataType) -> bool:
+    kinds = (
+        types.is_binary,
+        types.is_large_binary,
+        types.is_binary_view,
+        types.is_fixed_size_binary,
+    )
+    return any(is_kind(kind) for is_kind in kinds)
+
+
+def is_list(kind: pa.DataType) -> bool:
+    return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))

@@ -1,0 +1,128 @@
+"""The bookkeeping of binary formats: what a scan has found, and which samples of a chunk were left out. Pure.
+
+In these formats a chunk's ``detail`` is the number of its first sample in the file, broken ones counted, and the note
+``left_out`` has the numbers of the broken ones.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from typing import BinaryIO
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats.interface import (
+    BrokenFile,
+    Chunk,
+    Cut,
+    Rows,
+    Sample,
+    Scanned,
+)
+from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
+
+MAX_REASON_CHARACTERS = 300
+
+
+class Broken(ValueError):
+    """A file or a sample cannot be read. The message goes on from its name, such as "it ends too early"."""
+
+
+class Tally:
+    """Collects the chunks, the largest samples and the broken ones of one file."""
+
+    def __init__(self, name: str, parsing: Parsing) -> None:
+        self.found = Scanned()
+        self.chunk_bytes = parsing.chunk_bytes
+        self._name, self._parsing = name, parsing
+        self._longest: list[tuple[int, int]] = []
+        """A heap, with negated numbers: among equals the first stay."""
+        self._first = 0
+        self._kept = self._kept_before = 0
+
+    @property
+    def seen(self) -> int:
+        """How many samples there were so far, broken ones too."""
+        return self._kept + self.found.skipped
+
+    def keep(self, sizes_bytes: Iterable[int]) -> None:
+        """Count the next samples as good."""
+        longest = self._longest
+        for size_bytes in sizes_bytes:
+            if len(longest) < MAX_LONGEST:
+                heapq.heappush(longest, (size_bytes, -self._kept))
+            elif size_bytes > longest[0][0]:
+                heapq.heapreplace(longest, (size_bytes, -self._kept))
+            self._kept += 1
+
+    def keep_alike(self, count: int, size_bytes: int) -> None:
+        listed = min(count, MAX_LONGEST)
+        self.keep([size_bytes] * listed)
+        self._kept += count - listed
+
+    def reject(self, reason: object) -> None:
+        """Count the next sample as broken."""
+        self.found.note.setdefault("left_out", []).append(self.seen)
+        self.found.leave_out(self._name, self.seen + 1, _short(reason), self._parsing, "sample")
+
+    def cut(self, offset: int, data: bytes) -> None:
+        """These bytes hold the samples that were counted since the last cut."""
+        if rows := self._kept - self._kept_before:
+            self.found.cuts.append(Cut(offset, len(data), rows, hash_of(data), self._first))
+        self._first, self._kept_before = self.seen, self._kept
+
+    def share(self, offset: int, data: bytes) -> None:
+        self.found.shared = Cut(offset, len(data), 0, hash_of(data))
+
+    def finished(self) -> Scanned:
+        self.found.longest = [(size, -place) for size, place in sorted(self._longest, reverse=True)]
+        return self.found
+
+
+def scan_with(
+    walk: Callable[[Tally, int], None], name: str, stream: BinaryIO, parsing: Parsing
+) -> Scanned:
+    """What ``walk`` finds, which is given the file's size, and raises ``Broken`` about the file as a whole."""
+    size_bytes = stream.seek(0, 2)
+    tally = Tally(name, parsing)
+    try:
+        walk(tally, size_bytes)
+    except Broken as error:
+        raise BrokenFile(name, _short(error)) from None
+    return tally.finished()
+
+
+def read_exactly(stream: BinaryIO, offset: int, length: int) -> bytes:
+    stream.seek(offset)
+    data = stream.read(length)
+    if len(data) != length:
+        raise Broken("it is cut off")
+    return data
+
+
+def without_left_out(rows: Rows, chunk: Chunk) -> Rows:
+    """Of all samples in a chunk's bytes, those that were registered."""
+    left_out = chunk.note.get("left_out")
+    if not left_out:
+        return rows
+    gaps = {number - chunk.detail for number in left_out[bisect_left(left_out, chunk.detail) :]}
+    kept = (row for row in itertools.count() if row not in gaps)
+    return _Kept(rows, list(itertools.islice(kept, chunk.rows)))
+
+
+class _Kept:
+    def __init__(self, rows: Rows, kept: list[int]) -> None:
+        self._rows, self._kept = rows, kept
+
+    @property
+    def size_bytes(self) -> int:
+        return self._rows.size_bytes
+
+    def __getitem__(self, row: int, /) -> Sample:
+        return self._rows[self._kept[row]]
+
+
+def _short(reason: object) -> str:
+    return " ".join(str(reason).split()).rstrip(".")[:MAX_REASON_CHARACTERS]

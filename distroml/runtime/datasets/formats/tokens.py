@@ -1,0 +1,244 @@
+"""Token ids in .bin and .npy files. A sample is ``context + 1`` of them, and samples do not overlap."""
+
+from __future__ import annotations
+
+import posixpath
+import struct
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Annotated, Any, BinaryIO, NamedTuple
+
+import numpy as np
+from msgspec import Meta, Struct
+from numpy.typing import NDArray
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import arrays
+from distroml.runtime.datasets.formats.choosing import same_fields, side_file, without
+from distroml.runtime.datasets.formats.interface import (
+    Chunk,
+    Format,
+    Rows,
+    Sample,
+    Scanned,
+    Selection,
+)
+from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
+from distroml.runtime.datasets.index import Field
+
+DESCRIPTION = "tokens.json"
+DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
+
+_MEGATRON_MAGIC = b"MMIDIDX\0\0"
+_MEGATRON_CODE_AT = 17
+_MEGATRON_DTYPES = {1: "uint8", 2: "int8", 3: "int16", 4: "int32", 5: "int64", 8: "uint16"}
+_LLMC_HEADER = struct.Struct("<3i1012x")
+_LLMC_DTYPES = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
+"""By magic number and version: GPT-2's tokens, and Llama 3's."""
+_LLMC_EVALUATION = (20240522, 1)
+
+
+class _Described(Struct, frozen=True):
+    dtype: str | None = None
+    context: Annotated[int, Meta(ge=1, le=2**24)] | None = None
+    vocabulary: Annotated[int, Meta(ge=1, le=2**62)] | None = None
+
+
+class _Layout(NamedTuple):
+    offset: int
+    dtype: np.dtype[Any]
+    count: int
+    width: int | None = None
+    """Tokens in a row, where the file has rows."""
+
+
+class Tokens:
+    name = "tokens"
+    options: tuple[str, ...] = ("dtype", "context")
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        chosen = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
+        described = _described(names, chosen, read)
+        claims = {"--dtype": parsing.dtype, DESCRIPTION: described.dtype}
+        claims |= _megatron_dtypes(names, chosen, read, is_told=any(claims.values()))
+        settings = {
+            "dtype": _agreed({source: dtype for source, dtype in claims.items() if dtype}),
+            "context": parsing.context or described.context,
+            "vocabulary": described.vocabulary,
+        }
+        return Selection(chosen, settings)
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_with(partial(_walk, name, stream, settings), name, stream, parsing)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        found = same_fields(fields)
+        for one in found:
+            dtype, _, width = one.type.rstrip("]").partition("[")
+            settings = {**settings, "dtype": dtype, "context": int(width) - 1}
+        return found, settings
+
+    def decode(self, chunk: Chunk) -> Rows:
+        return _Samples(chunk)
+
+
+class _Samples:
+    def __init__(self, chunk: Chunk) -> None:
+        shape = chunk.rows, chunk.note["width"]
+        self._rows: NDArray[Any] = np.ndarray(shape, chunk.note["dtype"], chunk.data)
+        self.size_bytes = len(chunk.data)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        return {"tokens": self._rows[row].astype(np.int64)}
+
+
+def _described(names: Sequence[str], chosen: list[str], read: Callable[[str], bytes]) -> _Described:
+    folders = {"", *map(posixpath.dirname, chosen)}
+    places = {posixpath.join(folder, DESCRIPTION) for folder in folders}.intersection(names)
+    found = {side_file(read, name, _Described): name for name in sorted(places)}
+    if len(found) > 1:
+        first, second, *_ = found.values()
+        raise InvalidDataset(
+            f"{first!r} and {second!r} describe different tokens. Register their folders as separate datasets."
+        )
+    return next(iter(found), _Described())
+
+
+def _megatron_dtypes(
+    names: Sequence[str], chosen: list[str], read: Callable[[str], bytes], *, is_told: bool
+) -> dict[str, str]:
+    """Megatron's .bin has bare tokens; the .idx beside it has their type, and the borders of documents."""
+    dtypes = {}
+    for name in sorted({f"{one.removesuffix('.bin')}.idx" for one in chosen} & set(names)):
+        try:
+            head = read(name)[: _MEGATRON_CODE_AT + 1]
+        except InvalidDataset:
+            head = b""  # too large to be read whole
+        if head.startswith(_MEGATRON_MAGIC) and head[-1] in _MEGATRON_DTYPES:
+            dtypes[name] = _MEGATRON_DTYPES[head[-1]]
+        elif not is_told:
+            raise InvalidDataset(
+                f"The type of the tokens cannot be read from the index {name!r}. Give --dtype: Megatron writes uint16 "
+                "for vocabularies below 65,500, and int32 for larger ones."
+            )
+    return dtypes
+
+
+def _agreed(claims: dict[str, str]) -> str | None:
+    first = next(iter(claims), "")
+    for source, dtype in claims.items():
+        if dtype not in DTYPES:
+            raise InvalidDataset(
+                f"{source} says that tokens are {dtype!r}. They can be {', '.join(DTYPES)}."
+            )
+        if dtype != claims[first]:
+            raise InvalidDataset(
+                f"{first} says that tokens are {claims[first]}, and {source} that they are {dtype}. Correct or remove one."
+            )
+    return claims.get(first)
+
+
+def _walk(
+    name: str, stream: BinaryIO, settings: dict[str, Any], tally: Tally, size_bytes: int
+) -> None:
+    head = read_exactly(stream, 0, min(size_bytes, arrays.MAX_HEADER_BYTES))
+    layout = _layout(name, head, size_bytes, settings["dtype"])
+    width = _width(name, layout, settings["context"])
+    samples, rest = divmod(layout.count, width)
+    sample_bytes = width * layout.dtype.itemsize
+    together = max(tally.chunk_bytes // sample_bytes, 1)
+    for first in range(0, samples, together):
+        rows, offset = min(together, samples - first), layout.offset + first * sample_bytes
+        data = read_exactly(stream, offset, rows * sample_bytes)
+        _check_ids(np.frombuffer(data, layout.dtype), first * width, settings["vocabulary"])
+        tally.keep_alike(rows, sample_bytes)
+        tally.cut(offset, data)
+    if rest:
+        tally.found.warnings.append(
+            f"The last {rest:,} tokens of {name} do not fill a sample of {width:,}, and are not read."
+        )
+    tally.found.note = {"dtype": layout.dtype.str, "width": width}
+    tally.found.fields = (Field("tokens", f"{layout.dtype.name}[{width}]"),)
+
+
+def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layout:
+    if head.startswith(arrays.MAGIC):
+        layout = _npy_layout(head)
+    elif (kind := _llmc_kind(head)) in _LLMC_DTYPES:
+        count = _LLMC_HEADER.unpack_from(head)[2] % 2**32
+        layout = _Layout(_LLMC_HEADER.size, np.dtype(_LLMC_DTYPES[kind]), count)
+    elif kind == _LLMC_EVALUATION:
+        raise Broken("it holds llm.c's questions for evaluation, not a run of tokens")
+    elif told is None:
+        raise InvalidDataset(
+            f"Nothing says what type the tokens in {name!r} have. Give --dtype (uint16 is usual up to 65,536 different "
+            f'tokens, else uint32), or put a {DESCRIPTION} beside it: {{"dtype": "uint16", "context": 2048}}.'
+        )
+    elif size_bytes % np.dtype(told).itemsize:
+        raise Broken(f"its {size_bytes:,} bytes are no whole number of {told}")
+    else:
+        layout = _Layout(0, np.dtype(told).newbyteorder("<"), size_bytes // np.dtype(told).itemsize)
+    if told and told != layout.dtype.name:
+        raise InvalidDataset(
+            f"The header of {name!r} says that its tokens are {layout.dtype.name}, not {told}. Leave the dtype out."
+        )
+    if (more := size_bytes - layout.offset - layout.count * layout.dtype.itemsize) != 0:
+        raise Broken(
+            "it is cut off" if more < 0 else f"it has {more:,} bytes more than its header says"
+        )
+    return layout
+
+
+def _npy_layout(head: bytes) -> _Layout:
+    length, shape, dtype, is_by_columns = arrays.header_of(head)
+    if dtype.name not in DTYPES or len(shape) not in (1, 2) or shape[1:] in ((0,), (1,)):
+        raise Broken(
+            f"it holds {dtype.name}{list(shape)}, while tokens are integers, in one run or in rows of at least two"
+        )
+    if len(shape) == 1:
+        return _Layout(length, dtype, shape[0])
+    if is_by_columns:
+        raise Broken("it is stored column by column; save numpy.ascontiguousarray of it")
+    return _Layout(length, dtype, shape[0] * shape[1], shape[1])
+
+
+def _llmc_kind(head: bytes) -> tuple[int, int]:
+    magic, version, _ = _LLMC_HEADER.unpack_from(head.ljust(_LLMC_HEADER.size, b"\0"))
+    return magic, version
+
+
+def _width(name: str, layout: _Layout, context: int | None) -> int:
+    if layout.width and context not in (None, layout.width - 1):
+        raise InvalidDataset(
+            f"The rows of {name!r} are its samples, and have {layout.width:,} tokens: that is a context of "
+            f"{layout.width - 1:,}, not of {context:,}. Leave the context out."
+        )
+    if layout.width:
+        return layout.width
+    if context is None:
+        raise InvalidDataset(
+            f"Nothing says how long the samples in {name!r} are. Give --context, such as 2048, or put "
+            f'"context" into a {DESCRIPTION} beside it.'
+        )
+    return context + 1
+
+
+def _check_ids(ids: NDArray[Any], first: int, vocabulary: int | None) -> None:
+    """A wrong dtype shows here, and not days later as an assertion on a GPU."""
+    limit = vocabulary or 2**63
+    if int(ids.min()) < 0 or int(ids.max()) >= limit:
+        at = int(np.argmax((ids < 0) | (ids >= limit)))
+        bounds = f"within the vocabulary of {vocabulary:,}" if vocabulary else "an id"
+        raise Broken(
+            f"its token {first + at + 1:,} is {ids[at]}, which is not {bounds} (is the dtype right?)"
+        )
+
+
+FORMAT: Format = Tokens()

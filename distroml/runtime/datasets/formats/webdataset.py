@@ -1,0 +1,207 @@
+"""WebDataset: tar archives in which neighbours with the same name up to the first dot are one sample."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, BinaryIO
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats import tar
+from distroml.runtime.datasets.formats.interface import (
+    Chunk,
+    Format,
+    Rows,
+    Sample,
+    Scanned,
+    Selection,
+)
+from distroml.runtime.datasets.formats.members import UNDECODABLE_VALUE, codec_of
+from distroml.runtime.datasets.formats.tally import (
+    Broken,
+    Tally,
+    read_exactly,
+    scan_with,
+    without_left_out,
+)
+from distroml.runtime.datasets.index import Field
+
+KEY = "__key__"
+MAX_EXTENSIONS = 256
+"""Different ones in an archive. More come from dots within keys, as in ``photo.2024-05-01.jpg``."""
+_LINK = -1
+"""In the place of a size."""
+_OVERHEAD_BYTES = 600
+
+_Group = tuple[bytes, list[tuple[bytes, int, int]]]
+"""A sample's key, and extension, offset and size of its members."""
+
+
+class WebDataset:
+    name = "webdataset"
+    options: tuple[str, ...] = ()
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        return Selection(list(names))
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_with(partial(_walk, stream), name, stream, parsing)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        # Samples need not have the same members: some are .jpg and some .png.
+        everything = {one for found in fields for one in found}
+        return _in_order(everything), settings
+
+    def decode(self, chunk: Chunk) -> Rows:
+        return without_left_out(_Samples(chunk.data), chunk)
+
+
+class _Samples:
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._groups = list(_groups(tar.checked_members(data)))
+        self._decoders = _Decoders()
+        self.size_bytes = len(data) + _OVERHEAD_BYTES * len(self._groups)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        key, members = self._groups[row]
+        data, decoders = self._data, self._decoders
+        sample = {KEY: key.decode(errors="replace")}
+        for extension, at, size in members:
+            name, decode = decoders[extension]
+            sample[name] = decode(data[at : at + size])
+        return sample
+
+
+class _Decoders(dict[bytes, tuple[str, Callable[[bytes], Any]]]):
+    def __missing__(self, extension: bytes) -> tuple[str, Callable[[bytes], Any]]:
+        name = _field_name(extension)
+        self[extension] = name, codec_of(name).decode
+        return self[extension]
+
+
+def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:
+    key = b""
+    found: list[tuple[bytes, int, int]] = []
+    for kind, name, at, size in members:
+        if kind != tar.FILE:
+            if kind not in tar.LINKS:
+                continue
+            size = _LINK
+        base = name.rfind(b"/") + 1
+        dot = name.find(b".", base)
+        # Without an extension, hidden (macOS adds ._name to each file), or WebDataset's __metadata__.
+        if dot <= base or (name[0] == 95 and name.partition(b"/")[0].endswith(b"__")):
+            continue
+        if name[:dot] != key:
+            if found:
+                yield key, found
+            key, found = name[:dot], []
+        found.append((name[dot + 1 :], at, size))
+    if found:
+        yield key, found
+
+
+class _Tape:
+    """Reads a stream once from front to back, and keeps what was read since the last cut."""
+
+    def __init__(self, stream: BinaryIO, size_bytes: int) -> None:
+        self._stream, self._size_bytes = stream, size_bytes
+        self._kept = bytearray()
+        self.start = 0
+
+    def read(self, begin: int, end: int) -> bytes:
+        have = self.start + len(self._kept)
+        if (missing := min(end, self._size_bytes) - have) > 0:
+            self._kept += read_exactly(self._stream, have, missing)
+        return bytes(memoryview(self._kept)[begin - self.start : end - self.start])
+
+    def cut(self, end: int, tally: Tally) -> None:
+        tally.cut(self.start, self.read(self.start, end))
+        del self._kept[: end - self.start]
+        self.start = end
+
+
+def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
+    tape, end = _Tape(stream, size_bytes), 0
+    seen: dict[bytes, frozenset[str]] = {}
+    kinds: dict[frozenset[str], frozenset[str]] = {}
+    extensions: set[str] = set()
+    for key, members in _groups(_whole(tar.members(tape.read, size_bytes, checks=True))):
+        names = frozenset(_field_name(extension) for extension, _, _ in members)
+        _refuse_scattered(key, seen.get(key), names)
+        seen[key] = kinds.setdefault(names, names)
+        if problem := _problem((key, members), tape):
+            tally.reject(problem)
+        else:
+            tally.keep([sum(size for _, _, size in members)])
+            extensions |= names
+        if len(extensions) > MAX_EXTENSIONS:
+            raise Broken(
+                f"its members have more than {MAX_EXTENSIONS} extensions, such as {max(names)!r}; the name of a "
+                "sample ends at the first dot"
+            )
+        _, at, size = members[-1]
+        end = at + max(size, 0) + -max(size, 0) % tar.BLOCK
+        if end - tape.start >= tally.chunk_bytes:
+            tape.cut(end, tally)
+    tape.cut(end, tally)
+    if extensions:
+        typed = {Field(name, codec_of(name).type) for name in extensions}
+        tally.found.fields = _in_order({Field(KEY, "string"), *typed})
+
+
+def _whole(members: Iterable[tar.Member]) -> Iterator[tar.Member]:
+    """Only the zeros at its end show that an archive has all members of its last sample."""
+    kind = b""
+    for member in members:
+        kind = member[0]
+        if kind == tar.SPARSE:
+            raise Broken("it has sparse members; write it without --sparse")
+        yield member
+    if kind != tar.END:
+        raise Broken("it is cut off")
+
+
+def _refuse_scattered(key: bytes, before: frozenset[str] | None, now: frozenset[str]) -> None:
+    if before is not None and before.isdisjoint(now):
+        raise Broken(
+            f"the members of the sample {key.decode(errors='replace')!r} do not follow each other; write the archive "
+            "with tar --sort=name"
+        )
+
+
+def _problem(group: _Group, tape: _Tape) -> str:
+    """Why a sample could not be decoded, or nothing."""
+    key, members = group
+    names: set[str] = set()
+    for extension, at, size in members:
+        name = _field_name(extension)
+        codec = codec_of(name)
+        try:
+            if name in names:
+                raise Broken("it is there twice")
+            if size == _LINK:
+                raise Broken("it is a link; write the archive with tar -h --hard-dereference")
+            (codec.check or codec.decode)(tape.read(at, at + size))
+        except UNDECODABLE_VALUE as error:
+            return f"{(key + b'.' + extension).decode(errors='replace')}: {error}"
+        names.add(name)
+    return ""
+
+
+def _field_name(extension: bytes) -> str:
+    return extension.decode(errors="replace").lower()
+
+
+def _in_order(fields: Iterable[Field]) -> tuple[Field, ...]:
+    return tuple(sorted(fields, key=lambda one: (one.name != KEY, one.name)))
+
+
+FORMAT: Format = WebDataset()
