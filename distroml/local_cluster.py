@@ -22,8 +22,8 @@ from typing import Any
 from distroml.client import AsyncClient
 from distroml.config.settings import NodeSettings, build_parser
 from distroml.errors import DistroMLError
-from distroml.runtime.agent.worker_server import socket_path
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name
+from distroml.runtime.control.sockets import socket_path
 from distroml.security import certificates
 from distroml.tokens import new_token
 

@@ -1,4 +1,4 @@
-"""The names of checkpoint stores, as specs, checkpoints and the API have them: ``local`` or a URL. Pure.
+"""The names of stores, as specs, checkpoints, datasets and the API have them: ``local`` or a URL. Pure.
 
 =====================================  ==============================================================================
 ``local``                              each node's ``--store-dir``
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from msgspec import Struct
 
@@ -94,6 +94,48 @@ def parse_store(name: str, field: str) -> StoreUrl:
             raise InvalidSpec(f"{field}: {key} is given twice.", field=field)
         found[key] = known[key](value, field)
     return parse(url.netloc, unquote(url.path), found, field)
+
+
+def parse_data_url(text: str, field: str) -> StoreUrl:
+    """The place of a dataset: an absolute path or a URL; touches nothing.
+
+    Raises:
+        InvalidSpec: it is neither; names ``field``.
+    """
+    if text.startswith("/"):
+        text = f"file://{quote('/' + text.lstrip('/'), errors='replace')}"
+    scheme, mark, _ = text.partition("://")
+    if not mark or scheme.lower() not in _SCHEMES:
+        kinds = ", ".join(f"{one}://…" for one in _SCHEMES)
+        raise InvalidSpec(f"{field} must be an absolute path, or a URL: {kinds}.", field=field)
+    try:
+        url = parse_store(text, field)
+    except InvalidSpec as error:
+        detail = error.detail.replace("/mnt/checkpoints", "/mnt/data")
+        raise InvalidSpec(detail, field=field) from None
+    if url.scheme != "file":
+        return url
+    parts = (part for part in url.place.split("/") if part not in ("", "."))
+    return StoreUrl("file", "/" + "/".join(parts))
+
+
+def data_url(url: StoreUrl) -> str:
+    """The one way to write a place; ``parse_data_url`` gives it back."""
+    path = quote(f"{url.place}/{url.prefix}".rstrip("/"), safe="/=@+,:")
+    query = urlencode(sorted(url.options.items()), safe=":/")
+    return f"{url.scheme}://{path}{'?' if query else ''}{query}"
+
+
+def is_on_disk(place: str) -> bool:
+    """Whether the place of a dataset is a path of the nodes rather than in a bucket."""
+    return place.lower().startswith(("/", "file:"))
+
+
+def is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
+    """Options count too: another endpoint is another server, and would be sent the node's credentials."""
+    below, above = (f"{one.place}/{one.prefix}".rstrip("/") + "/" for one in (inner, outer))
+    same_server = (inner.scheme, inner.options) == (outer.scheme, outer.options)
+    return same_server and below.startswith(above)
 
 
 def check_endpoint(value: str, field: str) -> str:

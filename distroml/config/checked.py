@@ -27,6 +27,7 @@ from distroml.consensus.proposer import MAX_DECISION_BYTES
 from distroml.consensus.raft_types import RaftSettings
 from distroml.errors import ConfigError, InvalidSpec
 from distroml.host.capacity import capacity
+from distroml.host.disk_room import usual_budget_bytes
 from distroml.runtime.agent.identity import belongs_to, original_of, read_record
 from distroml.runtime.coordinator.facts import ReconcilerSettings
 from distroml.runtime.coordinator.failure_detector import DetectorSettings
@@ -68,6 +69,8 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
     allowed_hosts: tuple[str, ...]
     data_dir: Path
     store_dir: Path
+    data_cache_dir: Path
+    data_cache_bytes: int
     secrets_dir: Path
     slots: int
     security: LinkSecurity
@@ -141,6 +144,8 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     if not settings.insecure:
         check_guarded(http, tls=certificate is not None, tokens=auth)
     data_dir = _data_dir(settings, place.name)
+    cache_dir = _directory(settings.data_cache_dir or data_dir, "data_cache_dir")
+    cache_bytes = settings.data_cache_bytes
     return NodeConfig(
         name=place.name,
         voters=place.voters,
@@ -157,6 +162,8 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         allowed_hosts=_host_names(settings.allowed_hosts),
         data_dir=data_dir,
         store_dir=_directory(settings.store_dir or data_dir / "store", "store_dir"),
+        data_cache_dir=cache_dir,
+        data_cache_bytes=cache_bytes if cache_bytes > 0 else usual_budget_bytes(cache_dir),
         secrets_dir=_secrets_dir(settings.secrets_dir, data_dir),
         slots=settings.slots if settings.slots >= 0 else capacity().slots,
         security=security,

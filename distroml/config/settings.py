@@ -24,10 +24,12 @@ OTHER_VARIABLES = frozenset(
         "DISTROML_CA_FILE",
         "DISTROML_ALLOW_HTTP",
         "DISTROML_CREDENTIALS_FILE",
+        "DISTROML_CACHE_DIR",
+        "DISTROML_CACHE_BYTES",
     }
 )
-"""Variables with our prefix that are not settings: the settings file, and what the command line
-talks to, and as whom."""
+"""Variables with our prefix that are not settings: the settings file, what the command line
+talks to, and as whom, and the cache of programs that read datasets outside of jobs."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -108,6 +110,21 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "several nodes (default: store in --data-dir)"
         ),
     ] = ""
+    data_cache_dir: Annotated[
+        str,
+        Meta(
+            description="where this node keeps what its jobs read of datasets in buckets, best a local SSD "
+            "(default: --data-dir)"
+        ),
+    ] = ""
+    data_cache_bytes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=2**62,
+            description="most bytes that it keeps there (default: a fifth of that file system, at least 2 GiB)",
+        ),
+    ] = -1
     s3_endpoint: Annotated[
         str,
         Meta(

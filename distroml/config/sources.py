@@ -28,6 +28,7 @@ _PATHS = frozenset(
     (
         "data_dir",
         "store_dir",
+        "data_cache_dir",
         "secrets_dir",
         "s3_credentials_file",
         "cluster_key_file",

@@ -56,6 +56,7 @@ class Channel(enum.IntEnum):
     COPIES = 6
     BLOBS = 7
     HEARTBEAT = 8
+    CHUNKS = 9
 
 
 class Lane(enum.IntEnum):
@@ -74,6 +75,7 @@ LANE_OF: Final[dict[int, Lane]] = {
     Channel.COPIES: Lane.BULK,
     Channel.BLOBS: Lane.BULK,
     Channel.HEARTBEAT: Lane.CONTROL,
+    Channel.CHUNKS: Lane.BULK,
 }
 
 

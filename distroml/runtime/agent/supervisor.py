@@ -32,12 +32,13 @@ from distroml.runtime.agent.spawner import Spawner, SpawnEvents, WorkerId
 from distroml.runtime.agent.starts import Starts
 from distroml.runtime.agent.worker_facts import Misbehaved
 from distroml.runtime.agent.worker_output import HistorySink, WorkerOutput
-from distroml.runtime.agent.worker_server import WorkerLink, WorkerServer, socket_path
+from distroml.runtime.agent.worker_server import WorkerLink, WorkerServer
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
 from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
+from distroml.runtime.control.sockets import socket_path
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.replicas.for_workers import ALONE, ForWorkers

@@ -30,6 +30,7 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
 )
 from distroml.runtime.control.user_code import loaded
+from distroml.runtime.datasets.link_variable import variables_of
 from distroml.runtime.environments.secrets import secrets_of
 from distroml.runtime.folder.code import unpack_code
 from distroml.runtime.training.dist import VACATE
@@ -155,7 +156,7 @@ class Worker:
     def _become_program(self) -> None:
         """Set up the job's secrets and code, before anything of the user's is imported."""
         spec, code_dir = self.plan.spec, None
-        os.environ.update(secrets_of(self.plan))
+        os.environ.update(secrets_of(self.plan) | variables_of(self.plan))
         if spec.code is not None:
             self._tell_preparing()
             # It needs the code in whatever generation, so the end of one is no reason to stop.

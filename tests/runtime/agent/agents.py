@@ -17,7 +17,6 @@ from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.spawner import SpawnEvents, WorkerId
 from distroml.runtime.agent.supervisor import Supervisor
 from distroml.runtime.agent.worker_output import HistorySink
-from distroml.runtime.agent.worker_server import socket_path
 from distroml.runtime.control.barrier import Barrier, NotTaken
 from distroml.runtime.control.messages import (
     FrameReader,
@@ -28,6 +27,7 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
     encode_frame,
 )
+from distroml.runtime.control.sockets import socket_path
 from tests.builders import Log, form, members, node, submit
 from tests.consensus.live import until
 

@@ -53,7 +53,7 @@ class FsspecStore:
         self._name = f"{url.scheme}://{url.place}/{url.prefix}".rstrip("/")
         self._place = url.place
         self._root = f"{url.place}/{url.prefix}".rstrip("/")
-        self._connect = connect or (lambda: _connected(url))
+        self._connect = connect or (lambda: connected(url))
         self._lock = threading.Lock()
         self._opened: tuple[int, Any] | None = None
         """The owning process's id, and the file system."""
@@ -214,7 +214,8 @@ def _writing(file: Any) -> Iterator[Any]:
     file.close()
 
 
-def _connected(url: StoreUrl) -> Any:
+def connected(url: StoreUrl) -> Any:
+    """The file system of a URL; raises ``StoreError`` if its package is missing."""
     protocol, extra, options = _IMPLEMENTATIONS[url.scheme]
     if "account" in url.options:
         options = {**options, "account_name": url.options["account"]}

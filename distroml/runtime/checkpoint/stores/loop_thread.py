@@ -31,9 +31,14 @@ _T = TypeVar("_T")
 
 
 class LoopThread:
-    """The loop, its thread, and the connections that live in it."""
+    """The loop, its thread, and the connections that live in it.
 
-    def __init__(self) -> None:
+    Args:
+        gives_way: it has a lower priority than training.
+    """
+
+    def __init__(self, *, gives_way: bool = True) -> None:
+        self._gives_way = gives_way
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -128,7 +133,7 @@ class LoopThread:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 self._thread = threading.Thread(
-                    target=_main, args=(self._loop,), name="store-loop", daemon=True
+                    target=_main, args=(self._loop, self._gives_way), name="store-loop", daemon=True
                 )
                 self._thread.start()
             return self._loop
@@ -147,7 +152,7 @@ async def _close_later(stack: AsyncExitStack) -> None:
         await stack.aclose()
 
 
-_current = LoopThread()
+_current, _urgent = LoopThread(), LoopThread(gives_way=False)
 
 
 def loop_thread() -> LoopThread:
@@ -155,8 +160,14 @@ def loop_thread() -> LoopThread:
     return _current
 
 
-def _main(loop: asyncio.AbstractEventLoop) -> None:
-    give_way()
+def urgent_loop_thread() -> LoopThread:
+    """Another one for datasets: training waits for them, so they queue behind no checkpoint."""
+    return _urgent
+
+
+def _main(loop: asyncio.AbstractEventLoop, gives_way: bool) -> None:
+    if gives_way:
+        give_way()
     asyncio.set_event_loop(loop)
     loop.run_forever()
     loop.close()
@@ -164,9 +175,10 @@ def _main(loop: asyncio.AbstractEventLoop) -> None:
 
 def _begin_anew() -> None:
     """Reset after a fork: the child has no threads and must not use its parent's connections."""
-    global _current
-    _current = LoopThread()
+    global _current, _urgent
+    _current, _urgent = LoopThread(), LoopThread(gives_way=False)
 
 
 os.register_at_fork(after_in_child=_begin_anew)
 atexit.register(lambda: _current.close())
+atexit.register(lambda: _urgent.close())

@@ -16,12 +16,13 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.stores.interface import MissingFile
-from distroml.runtime.checkpoint.stores.loop_thread import loop_thread
+from distroml.runtime.checkpoint.stores.loop_thread import LoopThread, loop_thread
 from distroml.runtime.checkpoint.stores.redaction import redacted
 from distroml.runtime.checkpoint.stores.retrying import (
     ATTEMPT_S,
@@ -50,6 +51,8 @@ _AGAIN = (Kind.AGAIN, Kind.CONFLICT)
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
+_sessions: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""By client."""
 
 Request = Callable[[Any], Awaitable[_T]]
 
@@ -100,10 +103,13 @@ class Requests:
 
     Args:
         name: of the store, for errors.
+        thread: gives the loop thread in which it is used.
     """
 
-    def __init__(self, name: str, place: Place) -> None:
-        self.name, self.place = name, place
+    def __init__(
+        self, name: str, place: Place, thread: Callable[[], LoopThread] = loop_thread
+    ) -> None:
+        self.name, self.place, self._thread = name, place, thread
 
     async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
         """Call a client operation through ``send``."""
@@ -141,7 +147,7 @@ class Requests:
         Raises:
             Refused: no attempt succeeded.
         """
-        thread = loop_thread()
+        thread = self._thread()
         began, attempt = time.monotonic(), 0
         while True:
             attempt += 1
@@ -193,7 +199,14 @@ class Requests:
         # '*' as the service runs this before the library's own check, which would consider such a
         # response truncated.
         client.meta.events.register("before-parse.*.CompleteMultipartUpload", _trim)
+        _sessions[client] = session
         return client
+
+
+async def keys_of(client: Any) -> Any:
+    """The credentials with which a client of ``Requests`` would sign now; None if it has none."""
+    credentials = await _sessions[client].get_credentials()
+    return credentials and await credentials.get_frozen_credentials()
 
 
 def library() -> tuple[Any, Any]:
@@ -212,11 +225,16 @@ def library() -> tuple[Any, Any]:
     return AioConfig, AioSession
 
 
-def _session(place: Place) -> tuple[Any, Any]:
-    AioConfig, AioSession = library()  # noqa: N806
-    for name in ("botocore", "aiobotocore"):  # at DEBUG they log requests with their tokens
+def quieten() -> None:
+    """At DEBUG the libraries log requests with their tokens."""
+    for name in ("botocore", "aiobotocore"):
         if logging.getLogger(name).level == logging.NOTSET:
             logging.getLogger(name).setLevel(logging.WARNING)
+
+
+def _session(place: Place) -> tuple[Any, Any]:
+    AioConfig, AioSession = library()  # noqa: N806
+    quieten()
     session = AioSession(profile=place.profile or None)
     style = {"true": "path", "false": "virtual"}.get(place.path_style)
     # AWS wants the bucket in the host's name; other servers rarely have such names

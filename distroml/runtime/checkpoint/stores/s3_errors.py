@@ -42,12 +42,12 @@ class Incomplete(Exception):
     """Fewer bytes arrived than were announced, or they differ from those stored."""
 
 
-_NEEDS = (
+NEEDS = (
     "they need s3:GetObject, s3:PutObject, s3:DeleteObject, s3:ListBucket, s3:AbortMultipartUpload and "
     "s3:ListBucketMultipartUploads for it"
 )
 _REGION = "the bucket is in another region: say which in the URL (?region=…) or with --s3-region"
-_RENEW = "the credentials have expired: renew those that this node has"
+RENEW = "the credentials have expired: renew those that this node has"
 
 _BY_CODE: dict[str, tuple[Kind, str]] = {
     "NoSuchKey": (Kind.MISSING, "there is no such object"),
@@ -84,13 +84,13 @@ _BY_CODE: dict[str, tuple[Kind, str]] = {
         Kind.CREDENTIALS,
         "the secret key does not belong to the access key: correct this node's credentials",
     ),
-    "ExpiredToken": (Kind.CREDENTIALS, _RENEW),
-    "TokenRefreshRequired": (Kind.CREDENTIALS, _RENEW),
+    "ExpiredToken": (Kind.CREDENTIALS, RENEW),
+    "TokenRefreshRequired": (Kind.CREDENTIALS, RENEW),
     "InvalidToken": (Kind.CREDENTIALS, "the session token is not valid there: renew this node's"),
-    "AccessDenied": (Kind.CREDENTIALS, f"this node's credentials do not allow it: {_NEEDS}"),
+    "AccessDenied": (Kind.CREDENTIALS, f"this node's credentials do not allow it: {NEEDS}"),
     "403": (
         Kind.CREDENTIALS,
-        f"this node's credentials are not accepted or do not allow it: {_NEEDS}",
+        f"this node's credentials are not accepted or do not allow it: {NEEDS}",
     ),
     "AllAccessDisabled": (Kind.REFUSED, "the bucket is disabled"),
     "RequestTimeTooSkewed": (Kind.REFUSED, "the clock of this node is wrong: set it"),
@@ -118,7 +118,7 @@ _BY_CLASS: dict[str, tuple[Kind, str]] = {
     "CredentialRetrievalError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
     "TokenRetrievalError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
     "SSOTokenLoadError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
-    "UnauthorizedSSOTokenError": (Kind.CREDENTIALS, _RENEW),
+    "UnauthorizedSSOTokenError": (Kind.CREDENTIALS, RENEW),
     "ProfileNotFound": (
         Kind.CREDENTIALS,
         "the profile of --s3-profile or AWS_PROFILE is not there",

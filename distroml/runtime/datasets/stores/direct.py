@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+
 from distroml.errors import DatasetChanged
-from distroml.runtime.datasets.index import Span, hash_of
 from distroml.runtime.datasets.stores.interface import DataStore
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.index import Span
+
+READS = 2
+"""Bytes that were altered on their way must not pass for a replaced file."""
 
 
 class DirectSupply:
@@ -12,10 +21,20 @@ class DirectSupply:
         self._store = store
 
     def fetch(self, span: Span) -> bytes:
-        data, file_bytes = self._store.read(span.file, span.offset, span.length)
-        if file_bytes != span.file_bytes or hash_of(data) != span.hash:
-            raise DatasetChanged(
-                f"The file {span.file!r} in {self._store.url} was replaced after the dataset was registered. Put it "
-                "back, or register the files again as a new version."
-            )
-        return data
+        how = "its bytes differ"
+        for _ in range(READS):
+            data, file_bytes = self._store.read(span.file, span.offset, span.length)
+            if file_bytes != span.file_bytes:
+                how = f"it has {file_bytes:,} bytes instead of {span.file_bytes:,}"
+                break
+            if has_hash(data, span.hash):
+                return data
+        raise DatasetChanged(
+            f"The file {span.file!r} in {self._store.url} was replaced after the dataset was registered: {how}. Put "
+            "it back, or register the files again as a new version."
+        )
+
+
+def has_hash(data: bytes, digest: bytes) -> bool:
+    """Whether ``index.hash_of`` gives ``digest``. A node without numpy cannot import that."""
+    return blake3(data).digest(len(digest)) == digest

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from distroml.runtime.datasets.index import Span
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.index import Span
 
 
 class Listed(NamedTuple):

@@ -1,36 +1,164 @@
-"""A directory as the store of a dataset."""
+"""A directory, or one file, as the store of a dataset.
+
+Symbolic links are followed, since Hugging Face's cache has nothing else. What is no regular file is passed over.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
+import secrets
+import socket
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from distroml.errors import DatasetChanged
+from distroml.errors import DataAway, DistroMLError, InvalidDataset
+from distroml.runtime.checkpoint.stores.publishing import sync_directory
+from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.interface import Listed, Range
+from distroml.store_urls import StoreUrl, data_url
+
+READING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
+"""A pipe that has taken a file's place must not make ``open`` wait."""
+
+_FOR_GOOD = {
+    **dict.fromkeys(
+        (errno.EACCES, errno.EPERM), "Give the user who runs it the permission, on every node."
+    ),
+    errno.EROFS: "Name a place that can be written.",
+    errno.ELOOP: "Mend the link, or remove it.",
+    **dict.fromkeys(
+        (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ENXIO),
+        "Correct the path.",
+    ),
+}
+"""All other errors may pass: those of NFS, a full disk, too many open files."""
+_Folder = tuple[str, frozenset[tuple[int, int]]]
+"""The beginning of its files' names, and device and inode of the directories above it."""
 
 
 class LocalStore:
-    def __init__(self, directory: str | Path) -> None:
+    """Opening it touches nothing.
+
+    Args:
+        node: whose file system this is, for messages; empty outside of a node and its jobs.
+    """
+
+    def __init__(self, directory: str | Path, node: str = "") -> None:
         self._root = Path(directory).absolute()
-        self.url = f"file://{self._root}"
+        self._where = f" on node '{node}'" if node else f" on {socket.gethostname()}"
+        self.url = data_url(StoreUrl("file", str(self._root)))
 
     def list(self) -> Iterator[Listed]:
-        for folder, folders, names in os.walk(self._root):
-            folders[:] = [name for name in folders if not name.startswith(".")]
-            for path in (Path(folder, name) for name in names if not name.startswith(".")):
-                yield Listed(path.relative_to(self._root).as_posix(), path.stat().st_size)
+        try:
+            found = self._root.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            raise InvalidDataset(self._lacks_root()) from None
+        except OSError as error:
+            raise self._failed("list", "", error) from None
+        if stat.S_ISREG(found.st_mode):
+            yield Listed(self._root.name, found.st_size)
+            return
+        folders: list[_Folder] = [("", frozenset({(found.st_dev, found.st_ino)}))]
+        while folders:
+            prefix, above = folders.pop()
+            for name, found in self._entries(prefix):
+                identity = (found.st_dev, found.st_ino)
+                if stat.S_ISREG(found.st_mode):
+                    yield Listed(self._spelt(name), found.st_size)
+                elif stat.S_ISDIR(found.st_mode) and identity not in above:
+                    folders.append((f"{name}/", above | {identity}))
 
     def read(self, name: str, offset: int, length: int) -> Range:
         try:
-            with open(self._root / name, "rb") as file:
-                size_bytes = os.fstat(file.fileno()).st_size
+            with open(self._open(self._path_of(name)), "rb") as file:
+                found = os.fstat(file.fileno())
+                if not stat.S_ISREG(found.st_mode):
+                    raise names.missing(name, self.url, self._where)
                 file.seek(offset)
-                return Range(file.read(length), size_bytes)
-        except FileNotFoundError:
-            raise DatasetChanged(f"{self.url} has no file {name!r}.") from None
+                return Range(file.read(max(0, min(length, found.st_size - offset))), found.st_size)
+        except (FileNotFoundError, NotADirectoryError):
+            if not os.path.exists(self._root):
+                raise InvalidDataset(self._lacks_root()) from None
+            raise names.missing(name, self.url, self._where) from None
+        except OSError as error:
+            raise self._failed("read", name, error) from None
 
     def write(self, name: str, data: bytes) -> None:
-        path = self._root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(data)
+        path = self._root / names.checked(name, self.url)
+        aside = path.with_name(f".tmp-{secrets.token_hex(8)}")
+        try:
+            new = [folder for folder in path.parents if not folder.exists()]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with aside.open("xb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            aside.replace(path)
+            for made in (path, *new):
+                sync_directory(made.parent)
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                aside.unlink()
+            raise self._failed("write", name, error) from None
+
+    def _open(self, path: Path) -> int:
+        descriptor = os.open(path, READING)
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):  # ``open`` would refuse it, and not close it
+            os.close(descriptor)
+            raise FileNotFoundError(path)
+        return descriptor
+
+    def _path_of(self, name: str) -> Path:
+        if name == self._root.name and self._root.is_file():
+            return self._root
+        return self._root / names.checked(name, self.url)
+
+    def _entries(self, prefix: str) -> Iterator[tuple[str, os.stat_result]]:
+        """What is in one directory, with links followed."""
+        try:
+            with os.scandir(self._root / prefix) as entries:
+                for entry in entries:
+                    if not entry.name.startswith(".") and (found := self._followed(prefix, entry)):
+                        yield prefix + entry.name, found
+        except OSError as error:
+            # Each ext4 file system has one, and a dataset may have a disk to itself.
+            if (prefix, error.errno) != ("lost+found/", errno.EACCES):
+                raise self._failed("list", prefix, error) from None
+
+    def _followed(self, prefix: str, entry: os.DirEntry[str]) -> os.stat_result | None:
+        try:
+            return entry.stat()
+        except FileNotFoundError:
+            if not entry.is_symlink():
+                return None  # removed meanwhile
+            # Passing over it would register half of an interrupted download.
+            raise InvalidDataset(
+                f"The link {prefix + entry.name!r} in {self.url} leads to nothing{self._where}. Put its target "
+                "there, or remove it."
+            ) from None
+        except OSError as error:
+            raise self._failed("read", prefix + entry.name, error) from None
+
+    def _spelt(self, name: str) -> str:
+        try:
+            name.encode()
+        except UnicodeEncodeError:
+            raise InvalidDataset(
+                f"The name {os.fsencode(name)!r} in {self.url} is not UTF-8. Rename the file; convmv does that for many."
+            ) from None
+        return name
+
+    def _lacks_root(self) -> str:
+        return (
+            f"There is no {self._root}{self._where}. Correct the path, or mount it there: every node that runs a job "
+            "must see its files under the same path."
+        )
+
+    def _failed(self, action: str, name: str, error: OSError) -> DistroMLError:
+        what = f"{name!r} in {self.url}" if name else self.url
+        said = f"Cannot {action} {what}{self._where}: {error.strerror}."
+        advice = _FOR_GOOD.get(error.errno or 0)
+        return InvalidDataset(f"{said} {advice}") if advice else DataAway(said)

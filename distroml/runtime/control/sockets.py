@@ -1,0 +1,25 @@
+"""Where the Unix sockets of an agent are; the same after each restart."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+
+MAX_SOCKET_PATH_BYTES = 100
+"""Linux takes 108 bytes; for a longer path a short one in the temporary directory is used."""
+
+
+def socket_path(data_dir: Path, name: str = "agent") -> Path:
+    """Where the agent with this data directory listens, or its forkserver."""
+    path = data_dir / f"{name}.sock"
+    if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
+        return path
+    digest = hashlib.sha256(os.fsencode(data_dir)).hexdigest()[:16]
+    return Path(tempfile.gettempdir()) / f"distroml-{os.getuid()}-{digest}-{name}.sock"
+
+
+def data_path(control_path: str | Path) -> Path:
+    """Where it serves datasets: beside the socket of its workers, so that sandboxes show it, and no longer than that."""
+    return Path(control_path).with_suffix(".data")

@@ -1,0 +1,107 @@
+"""Google Cloud Storage and Azure Blob Storage as stores of datasets, with the libraries and credentials of checkpoints."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from distroml.errors import DataAway, DistroMLError, InvalidDataset, StoreError
+from distroml.runtime.checkpoint.stores.fsspec_store import connected
+from distroml.runtime.checkpoint.stores.redaction import redacted
+from distroml.runtime.datasets.stores import names
+from distroml.runtime.datasets.stores.bucket import BucketStore
+from distroml.runtime.datasets.stores.interface import Range
+from distroml.store_urls import StoreUrl
+
+_REFUSING_STATUSES = (400, 401, 403)
+_REFUSING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")
+
+
+class FsspecDataStore(BucketStore):
+    """Timeouts and retries are those of gcsfs and adlfs.
+
+    Args:
+        connect: makes the file system, in each process that uses it; None: the one of the URL's scheme.
+    """
+
+    def __init__(self, place: StoreUrl, connect: Callable[[], Any] | None = None) -> None:
+        super().__init__(place)
+        self._connect = connect or partial(connected, place)
+        self._lock = threading.Lock()
+        self._opened: dict[int, Any] = {}
+        """The file system, by the process that made it."""
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        key = self._key_to_read(name)
+        file_bytes = self._size_of(key)  # fsspec does not pass on what a range's answer says of it
+        if file_bytes is None:
+            raise names.missing(name, self.url)
+        end = min(file_bytes, offset + length)
+        if offset >= end:
+            return Range(b"", file_bytes)
+        with self._using(f"read {name!r} in") as files:
+            data = files.cat_file(f"{self._bucket}/{key}", start=offset, end=end)
+        if len(data) != end - offset:
+            raise DataAway(f"{self.url} gave {len(data)} of {end - offset} bytes of {name!r}.")
+        return Range(data, file_bytes)
+
+    def write(self, name: str, data: bytes) -> None:
+        with self._using(f"write {name!r} to") as files:
+            files.pipe_file(f"{self._bucket}/{self._key_of(name)}", data)
+
+    def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
+        with self._using("list") as files:
+            found = files.find(f"{self._bucket}/{prefix}".rstrip("/"), detail=True)
+            if not found and not files.exists(self._bucket):
+                raise InvalidDataset(
+                    f"Cannot list {self.url}: there is no {self._bucket!r}, or the credentials do not show it."
+                )
+        for path, about in found.items():
+            # Implementations differ in whether a slash comes first.
+            key = path.lstrip("/").removeprefix(f"{self._bucket}/")
+            if about["type"] == "file" and key.startswith(prefix):
+                yield key, int(about["size"])
+
+    def _size_of(self, key: str) -> int | None:
+        with self._using("read") as files:
+            try:
+                about = files.info(f"{self._bucket}/{key}")
+            except FileNotFoundError:
+                return None
+        return int(about["size"]) if about["type"] == "file" else None
+
+    @contextmanager
+    def _using(self, action: str) -> Iterator[Any]:
+        try:
+            yield self._files()
+        except StoreError as error:
+            raise InvalidDataset(error.detail) from None
+        except DistroMLError:
+            raise
+        except Exception as error:  # each library has errors of its own
+            kind = InvalidDataset if _is_refusal(error) else DataAway
+            said = f"{type(error).__name__}: {redacted(str(error))}"
+            raise kind(f"Cannot {action} {self.url}: {said}") from None
+
+    def _files(self) -> Any:
+        if (pid := os.getpid()) not in self._opened:
+            if self._opened:  # a fork, which may have copied the lock while it was held
+                self._lock, self._opened = threading.Lock(), {}
+            with self._lock:
+                if pid not in self._opened:
+                    self._opened[pid] = self._connect()
+        return self._opened[pid]
+
+
+def _is_refusal(error: Exception) -> bool:
+    status = getattr(error, "status_code", None) or getattr(error, "code", None)
+    return (
+        isinstance(error, PermissionError | ValueError)
+        or status in _REFUSING_STATUSES
+        or type(error).__name__ in _REFUSING_CLASSES
+        or str(error).startswith("Forbidden")  # as gcsfs tells of HTTP 403
+    )

@@ -1,0 +1,45 @@
+"""Opens the store that a dataset's URL names. A backend is imported only when it is used."""
+
+from __future__ import annotations
+
+import os
+
+from distroml.errors import InvalidDataset, InvalidSpec
+from distroml.runtime.datasets.stores.interface import DataStore
+from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.store_urls import StoreSettings, StoreUrl, parse_data_url
+
+
+def place_of(url: str | os.PathLike[str]) -> StoreUrl:
+    """What a URL or a path means in this process; raises ``InvalidDataset`` if it is neither."""
+    text = os.fspath(url)
+    if text and "://" not in text:
+        text = os.path.abspath(os.path.expanduser(text))
+    try:
+        return parse_data_url(text, "The place of a dataset")
+    except InvalidSpec as error:
+        raise InvalidDataset(error.detail) from None
+
+
+def open_store(
+    url: str | os.PathLike[str], settings: StoreSettings | None = None, *, node: str = ""
+) -> DataStore:
+    """The store at a path or URL, which may name one file. No request is sent yet.
+
+    Args:
+        node: on which this process runs, for messages.
+    """
+    place = place_of(url)
+    if place.scheme == "file":
+        return LocalStore(place.place, node)
+    if place.scheme == "s3":
+        try:
+            from distroml.runtime.datasets.stores.s3 import S3DataStore
+        except ImportError:
+            raise InvalidDataset(
+                "s3:// needs the package aiobotocore wherever it is read: pip install 'distroml[s3]'."
+            ) from None
+        return S3DataStore(place, settings or StoreSettings())
+    from distroml.runtime.datasets.stores.fsspec_store import FsspecDataStore
+
+    return FsspecDataStore(place)

@@ -1,0 +1,188 @@
+"""A prefix in an S3 bucket as the store of a dataset. Reading needs no permission to write.
+
+Listing and writing go through the client of checkpoints, in a loop of their own. Ranges take the short way of ``s3_ranges``
+where they can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import itertools
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Any, TypeVar
+
+from distroml.errors import DataAway, DistroMLError, InvalidDataset, StoreError
+from distroml.runtime.checkpoint.stores.loop_thread import urgent_loop_thread
+from distroml.runtime.checkpoint.stores.retrying import LEAST_BYTES_PER_S, pause_s
+from distroml.runtime.checkpoint.stores.s3_client import Refused, Requests, keys_of, place_of
+from distroml.runtime.checkpoint.stores.s3_errors import NEEDS, RENEW, Incomplete, Kind
+from distroml.runtime.datasets.stores import names, s3_ranges, s3_signing
+from distroml.runtime.datasets.stores.bucket import BucketStore
+from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.s3_signing import Keys, Signing
+from distroml.store_urls import StoreSettings, StoreUrl
+
+FIRST_SILENCE_S = 2.0
+"""Silence of the server after which a first attempt is over. It doubles with each that ends so."""
+RANGE_ATTEMPTS = 4
+"""Then the caller hears of it, and decides how long to go on."""
+SIGNING_S = 60.0
+"""How long keys are used before the client is asked again; it renews them ten minutes before their end."""
+
+_NEEDS = "they need s3:ListBucket and s3:GetObject, and s3:PutObject where a dataset is written"
+_T = TypeVar("_T")
+
+
+class S3DataStore(BucketStore):
+    """Opening it sends no request."""
+
+    def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
+        super().__init__(url)
+        self._place = place_of(url, settings)
+        self._name = f"s3://{url.place}/{url.prefix}".rstrip("/")
+        self._requests = Requests(self._name, self._place, urgent_loop_thread)
+        self._trusts_environment = True
+        self._known: tuple[Signing | None, float] = (None, 0.0)
+        """How ranges are signed (None: they go through the client), and until when."""
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        key = self._key_to_read(name)
+        try:
+            found = self._range(key, offset, length) if length > 0 else None
+        except Refused as refused:
+            if refused.failure.kind not in (Kind.MISSING, Kind.UNSATISFIABLE):
+                raise self._error(f"read {name!r} in", refused) from None
+            found = None
+        if found is not None:
+            return found
+        if (file_bytes := self._size_of(key)) is None:
+            raise names.missing(name, self._name)
+        return Range(b"", file_bytes)
+
+    def write(self, name: str, data: bytes) -> None:
+        self._do(
+            f"write {name!r} to",
+            "put_object",
+            len(data),
+            Key=self._key_of(name),
+            Body=data,
+            ChecksumSHA256=base64.b64encode(hashlib.sha256(data).digest()).decode(),
+        )
+
+    def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
+        after: dict[str, Any] = {}
+        while True:
+            page = self._do("list", "list_objects_v2", Prefix=prefix, **after)
+            yield from ((one["Key"], one["Size"]) for one in page.get("Contents", ()))
+            if not page.get("IsTruncated"):
+                return
+            after = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def _size_of(self, key: str) -> int | None:
+        # Unlike HEAD, this tells a missing object from a missing bucket. A key sorts before all that begin with it.
+        page = self._do("list", "list_objects_v2", Prefix=key, MaxKeys=1)
+        return next((one["Size"] for one in page.get("Contents", ()) if one["Key"] == key), None)
+
+    # --- ranges ---
+
+    def _range(self, key: str, offset: int, length: int) -> Range:
+        signing = self._signing()
+        if signing is not None and (found := self._plainly(signing, key, offset, length)):
+            return found
+        found = self._send(partial(self._by_client, key, offset, length), length)
+        if signing is not None:  # the client knows something that the short way does not
+            pause = 0.0 if self._trusts_environment else SIGNING_S
+            self._trusts_environment, self._known = False, (None, time.monotonic() + pause)
+        return found
+
+    def _plainly(self, signing: Signing, key: str, offset: int, length: int) -> Range | None:
+        url = s3_signing.url_of(signing.endpoint, self._place, self._bucket, key)
+        began_s, silence_s = time.monotonic(), FIRST_SILENCE_S
+        for attempt in itertools.count(1):
+            tried_s = time.monotonic()
+            found = s3_ranges.get(url, signing, offset, length, silence_s)
+            if isinstance(found, Range):
+                return found
+            if found.kind is not Kind.AGAIN:
+                break
+            now_s = time.monotonic()
+            wait_s = pause_s(attempt, now_s - began_s, found.asked_wait_s, random.random())
+            if wait_s is None or attempt == RANGE_ATTEMPTS:
+                raise Refused(found, attempt)
+            if now_s - tried_s >= silence_s:
+                silence_s *= 2
+            time.sleep(wait_s)
+        return None
+
+    async def _by_client(self, key: str, offset: int, length: int, client: Any) -> Range:
+        wanted = f"bytes={offset}-{offset + length - 1}"
+        answer = await client.get_object(Bucket=self._bucket, Key=key, Range=wanted)
+        async with answer["Body"] as body:
+            sizes = s3_ranges.announced(answer["ResponseMetadata"]["HTTPHeaders"], offset, length)
+            if sizes is None:
+                raise StoreError(f"{self._name} at {self._place.told} does not serve ranges.")
+            data = await body.read()
+        if len(data) != sizes[0]:
+            raise Incomplete("its answer was cut short")
+        return Range(data, sizes[1])
+
+    def _signing(self) -> Signing | None:
+        signing, until_s = self._known
+        if time.monotonic() < until_s:
+            return signing
+        config = os.path.expanduser(os.environ.get("AWS_CONFIG_FILE", "~/.aws/config"))
+        signing = s3_signing.of_environment(
+            self._place, os.environ, has_config=os.path.exists(config)
+        )
+        if signing is None or not self._trusts_environment:
+            self._trusts_environment = False
+            signing = self._send(_signing_of)
+        if signing is not None and not s3_ranges.is_direct(signing.endpoint):
+            signing = None
+        self._known = signing, time.monotonic() + SIGNING_S
+        return signing
+
+    # --- the client ---
+
+    def _do(self, action: str, operation: str, size_bytes: int = 0, **request: Any) -> Any:
+        def call(client: Any) -> Any:
+            return getattr(client, operation)(Bucket=self._bucket, **request)
+
+        try:
+            return self._send(call, size_bytes)
+        except Refused as refused:
+            raise self._error(action, refused) from None
+
+    def _send(self, request: Callable[[Any], Awaitable[_T]], size_bytes: int = 0) -> _T:
+        """As ``Requests.send``, but the first attempts that stall are given up soon."""
+        limits_s = (FIRST_SILENCE_S * 2**attempt for attempt in itertools.count(1))
+
+        async def impatient(client: Any) -> _T:
+            async with asyncio.timeout(next(limits_s) + size_bytes / LEAST_BYTES_PER_S):
+                return await request(client)
+
+        try:
+            return urgent_loop_thread().run(self._requests.send(impatient, size_bytes=size_bytes))
+        except StoreError as error:
+            raise InvalidDataset(error.detail) from None
+
+    def _error(self, action: str, refused: Refused) -> DistroMLError:
+        failure = refused.failure
+        tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
+        why = failure.detail.replace(NEEDS, _NEEDS)
+        said = f"Cannot {action} {self._name} at {self._place.told}: {why}.{tried}"
+        may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW)
+        return DataAway(said) if may_pass else InvalidDataset(said)
+
+
+async def _signing_of(client: Any) -> Signing | None:
+    if (keys := await keys_of(client)) is None:
+        return None
+    keys = Keys(keys.access_key, keys.secret_key, keys.token)
+    return Signing(client.meta.endpoint_url, client.meta.region_name, keys)

@@ -1,0 +1,121 @@
+"""Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
+
+A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes six times as long as importing
+the signer, and a range through the client several times the processor time. Only success and the troubles that pass are
+understood here; for any other answer the caller asks the client, which follows redirects and knows what errors mean.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Mapping
+
+import urllib3
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.utils import get_environ_proxies
+
+from distroml.runtime.checkpoint.stores.retrying import asked_wait_s, attempt_timeout_s
+from distroml.runtime.checkpoint.stores.s3_client import quieten
+from distroml.runtime.checkpoint.stores.s3_errors import Failure, Kind
+from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.s3_signing import Signing
+
+KEPT_CONNECTIONS = 64
+"""For each server."""
+PIECE_BYTES = 1024 * 1024
+
+_CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+)")
+_NOT_UNDERSTOOD = Failure(Kind.REFUSED, "the client has to ask")
+_pools: list[urllib3.PoolManager] = []
+_making = threading.Lock()
+
+
+def is_direct(url: str) -> bool:
+    """False where the environment names a proxy for it, which is left to the client."""
+    return url.partition(":")[0] not in get_environ_proxies(url)
+
+
+def get(url: str, signing: Signing, offset: int, length: int, silence_s: float) -> Range | Failure:
+    """One attempt. A failure of another kind than ``AGAIN`` says nothing of its cause.
+
+    Args:
+        silence_s: of the server, after which the attempt is over.
+    """
+    pool = _pool()
+    request = AWSRequest("GET", url, headers={"Range": f"bytes={offset}-{offset + length - 1}"})
+    S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
+    ends_s = time.monotonic() + attempt_timeout_s(length)
+    try:
+        with pool.urlopen(
+            "GET",
+            url,
+            headers=dict(request.headers.items()),
+            timeout=silence_s,
+            retries=False,
+            redirect=False,
+            preload_content=False,
+            decode_content=False,
+        ) as response:
+            return _taken(response, offset, length, ends_s)
+    except urllib3.exceptions.SSLError:
+        return _NOT_UNDERSTOOD  # the client may know other authorities
+    except urllib3.exceptions.ConnectTimeoutError:  # a refused connection too
+        return Failure(Kind.AGAIN, "nobody answers there")
+    except urllib3.exceptions.TimeoutError:
+        return Failure(Kind.AGAIN, "it does not answer in time")
+    except (urllib3.exceptions.HTTPError, OSError):
+        return Failure(Kind.AGAIN, "it closed the connection")
+
+
+def announced(headers: Mapping[str, str], offset: int, length: int) -> tuple[int, int] | None:
+    """The sizes of an answer's body and of the whole file; None if it is not the range that was asked for."""
+    if told := _CONTENT_RANGE.fullmatch(headers.get("content-range", "")):
+        first, last, file_bytes = map(int, told.groups())
+        is_right = (first, last + 1) == (offset, min(file_bytes, offset + length))
+        return (last + 1 - first, file_bytes) if is_right else None
+    size = headers.get("content-length", "")
+    is_whole = offset == 0 and size.isdecimal() and int(size) <= length
+    return (int(size), int(size)) if is_whole else None
+
+
+def _taken(
+    response: urllib3.BaseHTTPResponse, offset: int, length: int, ends_s: float
+) -> Range | Failure:
+    if response.status == 429 or response.status >= 500:
+        wait_s = asked_wait_s(response.headers.get("retry-after", ""), time.time())
+        return Failure(Kind.AGAIN, f"it failed (HTTP {response.status})", wait_s)
+    sizes = announced(response.headers, offset, length) if response.status in (200, 206) else None
+    if sizes is None:
+        return _NOT_UNDERSTOOD
+    pieces, left = [], sizes[0]
+    while left > 0:
+        # Whatever has come: a trickle must not keep the attempt alive.
+        if not (piece := response.read1(min(left, PIECE_BYTES))):
+            return Failure(Kind.AGAIN, "its answer was cut short")
+        pieces.append(piece)
+        left -= len(piece)
+        if left and time.monotonic() > ends_s:
+            return Failure(Kind.AGAIN, "it is too slow")
+    return Range(b"".join(pieces), sizes[1])
+
+
+def _pool() -> urllib3.PoolManager:
+    with _making:
+        if not _pools:
+            quieten()
+            authorities = os.environ.get("AWS_CA_BUNDLE") or None
+            _pools.append(urllib3.PoolManager(maxsize=KEPT_CONNECTIONS, ca_certs=authorities))
+        return _pools[0]
+
+
+def _begin_anew() -> None:
+    """A fork must not use its parent's connections."""
+    global _pools, _making
+    _pools, _making = [], threading.Lock()
+
+
+os.register_at_fork(after_in_child=_begin_anew)
