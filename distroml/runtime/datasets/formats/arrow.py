@@ -16,6 +16,7 @@ import pyarrow as pa
 from distroml.datasets import Parsing
 from distroml.runtime.datasets.formats import columns, saved, tables
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
 
@@ -44,6 +45,7 @@ class Arrow:
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
         chosen = saved.data_files(names, read, parsing)
+        refuse_mixed_splits(chosen, parsing)
         return Selection(chosen, tables.settings_of(chosen))
 
     def scan(

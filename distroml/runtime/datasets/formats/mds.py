@@ -26,6 +26,7 @@ from distroml.runtime.datasets.formats.interface import (
 )
 from distroml.runtime.datasets.formats.mds_values import codec_of
 from distroml.runtime.datasets.formats.members import UNDECODABLE_VALUE
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import (
     Broken,
     Tally,
@@ -76,6 +77,7 @@ class Mds:
                     f"The shard {name!r} is compressed with Brotli or Snappy, which is not read. Write the dataset "
                     "with compression='zstd', or without."
                 )
+        refuse_mixed_splits(chosen, parsing)
         return Selection(chosen)
 
     def scan(

@@ -16,6 +16,7 @@ from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import columns, tables
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
 
@@ -38,6 +39,7 @@ class Parquet:
                 "This is a table of Delta Lake, whose files also hold rows that were deleted or replaced. Export its "
                 "present state as plain Parquet, and register that."
             )
+        refuse_mixed_splits(names, parsing)
         return Selection(list(names), tables.settings_of(names))
 
     def scan(

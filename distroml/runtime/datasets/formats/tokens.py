@@ -24,6 +24,7 @@ from distroml.runtime.datasets.formats.interface import (
     Scanned,
     Selection,
 )
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
 
@@ -61,6 +62,7 @@ class Tokens:
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
         chosen = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
+        refuse_mixed_splits(chosen, parsing)
         described = _described(names, chosen, read)
         claims = {"--dtype": parsing.dtype, DESCRIPTION: described.dtype}
         claims |= _megatron_dtypes(names, chosen, read, is_told=any(claims.values()))

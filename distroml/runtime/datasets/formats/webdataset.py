@@ -17,6 +17,7 @@ from distroml.runtime.datasets.formats.interface import (
     Selection,
 )
 from distroml.runtime.datasets.formats.members import UNDECODABLE_VALUE, codec_of
+from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import (
     Broken,
     Tally,
@@ -44,6 +45,7 @@ class WebDataset:
     def select(
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
+        refuse_mixed_splits(names, parsing)
         return Selection(list(names))
 
     def scan(
