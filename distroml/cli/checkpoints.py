@@ -18,6 +18,7 @@ from distroml.cli.context import (
     print_table,
     with_subcommands,
 )
+from distroml.cli.cursors import cursor_lines, show_places
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.terminal import note, say
 from distroml.client import SAVE_TIMEOUT_S, AsyncClient, Json
@@ -81,7 +82,7 @@ def show_checkpoints(page: Json) -> None:
 
 @checkpoint.command(sort_key=1)
 def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
-    """Show a checkpoint's files and tensors.
+    """Show a checkpoint's place in the data, its files and its tensors.
 
     Args:
         step: of the checkpoint; default: the newest committed.
@@ -91,7 +92,6 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
     if ctx.json:
         print_json(found)
         return 0
-    cursor = found["cursor"]
     for name, value in (
         ("job", found["job_id"]),
         ("step", found["step"]),
@@ -101,11 +101,12 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         ("size", size(found["size_bytes"])),
         ("metric", _metric(found)),
         ("ranks", f"{found['world_size']} ({found['strategy']}, {found['backend']})"),
-        ("data", f"epoch {cursor['epoch']}, next batch {cursor['batch']}"),
+        *cursor_lines(found),
         ("refers to", ", ".join(found["refers_to"]) or "-"),
     ):
         say(f"{name:<12} {value}")
     say()
+    show_places(found)
     print_table(
         ("FILE", "SIZE", "SHA-256"),
         ((row["file"], size(row["size_bytes"]), row["header_sha256"]) for row in found["files"]),

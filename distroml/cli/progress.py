@@ -26,6 +26,8 @@ _NUMBERS = (float, type(None))
 """Types of the metrics in an event; no other member is a float or null."""
 LEAST_DECIMAL = 0.001
 LEAST_WHOLE_RATE = 10
+LEAST_SHOWN_WAIT_S = 1.0
+"""A shorter wait for data is over before anybody has read of it."""
 _RESOURCES = ("workers", "total_steps", "eta_s")
 _COLOURS = {
     "QUEUED": "cyan",
@@ -107,6 +109,8 @@ class JobProgress:
             facts["loss"] = loss(metrics["loss"])
         if "throughput" in metrics:
             facts["throughput"] = f"{rate(metrics['throughput'])}/s"
+        if waits := data_wait(job, metrics):
+            facts["data_wait"] = waits
         if job.get("eta_s") is not None:
             facts["eta"] = clock(job["eta_s"])
         facts["epoch"] = str(job.get("epoch", 0))
@@ -196,6 +200,19 @@ def traffic(job: Json) -> str:
     )
     beside = "" if sent == uncompressed else f" ({size(uncompressed)} uncompressed)"
     return f"{size(sent)}/step{beside}" if sent else ""
+
+
+def data_wait(job: Json, metrics: dict[str, float]) -> str:
+    """The wait for registered datasets that is going on, else that of a step; empty where none are read."""
+    workers = job.get("workers") or ()
+    longest = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default={})
+    if (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:
+        problems = [one["data_problem"] for one in (longest, *workers) if one.get("data_problem")]
+        why = f": {printable(problems[0])}" if problems else ""
+        return f"{clock(longest['data_waiting_s'])} so far (rank {longest['rank']}{why})"
+    means = [(one.get("timing") or {}).get("data_wait_s") for one in workers]
+    mean_s = max((one for one in means if one is not None), default=metrics.get("data_wait"))
+    return "" if mean_s is None else f"{mean_s * 1000:.0f} ms/step"
 
 
 def loss(value: float) -> str:

@@ -176,3 +176,13 @@ def test_a_script_shows_how_ready_its_standby_is_and_what_that_costs() -> None:
     workers = [{"standby": one} for one in (*waiting, None)]
     script = job("job-1") | {"spec": {"script": "t.py", "standby": True}, "workers": workers}
     assert JobProgress(script).facts()["standby"] == "1 of 3 ready, 200.0 MiB"
+
+
+def test_a_job_that_waits_for_data_says_so_and_why() -> None:
+    one = progress()
+    assert "data_wait" not in one.facts()
+    fed = {"rank": 0, "node": "a", "phase": "TRAINING", "timing": {"data_wait_s": 0.012}}
+    one.job["workers"] = [fed]
+    assert one.facts()["data_wait"] == "12 ms/step"
+    one.job["workers"].append(fed | {"rank": 1, "data_waiting_s": 75.2, "data_problem": "HTTP 503"})
+    assert "data_wait 1:15 so far (rank 1: HTTP 503)" in one.line()

@@ -20,7 +20,7 @@ MAX_RANKS = 1024
 JOB_LABELS = ("project", "job_id", "name")
 _PROGRESS_LABELS = ("job", "job_id", "name")
 """Prometheus has a label ``job`` of its own and renames ours, so ``job_id`` repeats it."""
-_JOB_METRICS = ("loss", "throughput", "accuracy")
+_JOB_METRICS = ("loss", "throughput", "accuracy", "data_wait")
 _STEP_PARTS = ("step", "data", "compute", "communication", "idle")
 
 
@@ -107,6 +107,11 @@ def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
         for name in _JOB_METRICS
     }
     timed: list[tuple[tuple[str, ...], StepTiming]] = []
+    waiting = GaugeMetricFamily(
+        "distroml_job_data_waiting_seconds",
+        "For how long a rank has been waiting for a registered dataset right now; the longest.",
+        labels=_PROGRESS_LABELS,
+    )
     facts = views.facts_of(services.observed())
     for job in jobs:
         key = (job.job_id, job.job_id, job.name)
@@ -119,11 +124,13 @@ def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
         position["generation"].add_metric(key, float(view.generation))
         position["restarts"].add_metric(key, float(view.restarts))
         position["workers"].add_metric(key, float(reporting))
+        waiting.add_metric(key, max((one.data_waiting_s for one in view.workers), default=0.0))
         for name, family in measured.items():
             if name in newest.values:
                 family.add_metric(key, newest.values[name])
         timed += [((*key, str(one.rank)), one.timing) for one in view.workers if one.timing]
-    yield from (*position.values(), *measured.values(), *_steps_of_ranks(timed[:MAX_RANKS]))
+    yield from (*position.values(), *measured.values(), waiting)
+    yield from _steps_of_ranks(timed[:MAX_RANKS])
 
 
 def _steps_of_ranks(timed: Sequence[tuple[tuple[str, ...], StepTiming]]) -> Iterator[Metric]:
@@ -143,6 +150,8 @@ def _steps_of_ranks(timed: Sequence[tuple[tuple[str, ...], StepTiming]]) -> Iter
     for key, timing in timed:
         for part in _STEP_PARTS:
             step_time.add_metric((*key, part), getattr(timing, f"{part}_s"))
+        if timing.data_wait_s is not None:
+            step_time.add_metric((*key, "data_wait"), timing.data_wait_s)
         if timing.bytes_sent is not None and timing.bytes_uncompressed is not None:
             sent.add_metric(key, timing.bytes_sent)
             uncompressed.add_metric(key, timing.bytes_uncompressed)

@@ -12,6 +12,7 @@ from distroml.http.services import Series
 from distroml.http.views.jobs import Timestamp, not_finite, timestamp
 from distroml.model import Checkpoint, Job, JobStatus
 from distroml.reports import DataCursor
+from distroml.runtime.checkpoint.data_position import DataPosition, position_in
 from distroml.runtime.checkpoint.manifest import Manifest
 from distroml.runtime.checkpoint.regions import Region
 
@@ -112,6 +113,10 @@ class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
     ]
     files: list[ShardView]
     tensors: list[TensorView]
+    data: Annotated[
+        DataPosition | None,
+        Meta(description="where it stands in registered datasets; null: the job read none"),
+    ] = None
 
 
 class FileView(Struct, frozen=True, kw_only=True):
@@ -201,6 +206,7 @@ def checkpoint_detail(
         strategy=manifest.strategy,
         backend=manifest.backend,
         cursor=manifest.cursor,
+        data=position_in(manifest.values),
         has_optimizer=manifest.has_optimizer,
         sample_digest=manifest.sample_digest,
         files=[

@@ -253,6 +253,8 @@ class LocalWorker:
                 program_end=message.program_end,
                 rendezvous={},
                 waiting_s=0.0,
+                data_waiting_s=0.0,
+                data_problem="",
             )
             return True
         if fact.marks.left_at is None:

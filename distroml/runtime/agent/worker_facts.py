@@ -49,6 +49,8 @@ def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
         abandoned=(),
         rendezvous={},
         waiting_s=0.0,
+        data_waiting_s=0.0,
+        data_problem="",
     )
 
 
@@ -68,6 +70,8 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         marks=message.marks or fact.marks,
         timing=message.timing or fact.timing,
         waiting_s=message.waiting_s,
+        data_waiting_s=message.data_waiting_s,
+        data_problem=message.data_problem[:MAX_REASON_CHARS],
         evaluating=message.evaluating,
         program_pid=message.program_pid,
         signs_of_life=message.signs_of_life,

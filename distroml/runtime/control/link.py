@@ -21,12 +21,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from os import _exit  # the user's code may replace os._exit
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
-import msgspec
-
-from distroml.reports import Marks, Standby, StepTiming, WorkerPhase
+from distroml.reports import Marks
 from distroml.runtime.control.console import say
+from distroml.runtime.control.data_waits import DataWaits
 from distroml.runtime.control.error_text import printed
 from distroml.runtime.control.last_words import leave
 from distroml.runtime.control.meetings import Meetings
@@ -53,6 +52,8 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
     encode_frame,
 )
+from distroml.runtime.control.position import Position as Position
+from distroml.runtime.control.position import frames_of, progress_of
 from distroml.runtime.control.supply import Supply
 
 CONNECT_TIMEOUT_S = 10.0
@@ -72,24 +73,6 @@ ACCEPTED_S = 1.0
 """An agent that keeps a connection open for this long has accepted this worker."""
 MAX_REMEMBERED = 64
 _REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, Failed, Finished)
-
-
-class Position(NamedTuple):
-    """Step and phase of a worker."""
-
-    generation: int
-    phase: WorkerPhase
-    step: int
-    epoch: int
-    total_steps: int | None = None
-    timing: StepTiming | None = None
-    evaluating: bool = False
-    program_pid: int | None = None
-    """Process id of the script that the worker runs."""
-    signs_of_life: int = 0
-    standby: Standby | None = None
-    gpu: str = ""
-    """UUID of the GPU that it has claimed."""
 
 
 class ControlLink:
@@ -128,6 +111,8 @@ class ControlLink:
         """Barriers with the other ranks, by way of the agents."""
         self.supply = Supply(self.send)
         """Files that the agent brings here, or takes to other nodes."""
+        self.data_waits = DataWaits()
+        """Waits for registered datasets, which are no hangs."""
         self._wake = threading.Condition(threading.RLock())
         self._lifecycle: deque[FromWorker] = deque()
         self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
@@ -146,8 +131,11 @@ class ControlLink:
         self.dropped_metrics = 0
         if hello is not None:
             self._lifecycle.append(hello())
-        for work, name in ((self._write, "control-write"), (self._read, "control-read")):
-            threading.Thread(target=self._live, args=(work,), name=name, daemon=True).start()
+        works = {"write": self._write, "read": self._read, "waits": self.data_waits.listen}
+        for name, work in works.items():
+            threading.Thread(
+                target=self._live, args=(work,), name=f"control-{name}", daemon=True
+            ).start()
 
     # --- the step loop's side ----------------------------------------------------------------------------------
 
@@ -182,7 +170,7 @@ class ControlLink:
                 self._told.clear()
                 self._sent.clear()
             self._last, self._marks = position, marks
-            self.send(_progress(position, marks=marks))
+            self.send(progress_of(position, marks=marks))
 
     def leave_behind(self, heir: socket.socket, message: Failed | Finished) -> None:
         """Have the forkserver send ``message`` if this process ends without sending it
@@ -210,12 +198,18 @@ class ControlLink:
         self._metrics.clear()
         for begin in range(0, max(1, len(records)), MAX_METRICS_PER_FRAME):
             part = tuple(records[begin : begin + MAX_METRICS_PER_FRAME])
-            self._lifecycle.append(_progress(self._last, metrics=part, waiting_s=self._waiting_s()))
+            self._lifecycle.append(self._with_waits(self._last, part))
 
     def _pulse(self) -> None:
         """Repeat where the worker is, since there is no news; the lock is held."""
         if self._last is not None:
-            self._lifecycle.append(_progress(self._last, waiting_s=self._waiting_s()))
+            self._lifecycle.append(self._with_waits(self._last))
+
+    def _with_waits(self, position: Position, metrics: tuple[MetricRecord, ...] = ()) -> Progress:
+        data_wait = self.data_waits.present()
+        return progress_of(
+            position, metrics=metrics, waiting_s=self._waiting_s(), data_wait=data_wait
+        )
 
     def _live(self, work: Callable[[], None]) -> None:
         try:
@@ -227,7 +221,7 @@ class ControlLink:
     def _write(self) -> None:
         while True:
             messages = self._next_messages()
-            data = b"".join(_frames(message) for message in messages)
+            data = b"".join(frames_of(message) for message in messages)
             try:
                 self._socket.sendall(data)
                 settle = self._note_sent
@@ -341,7 +335,7 @@ class ControlLink:
         greeting: list[FromWorker] = [hello]
         if self._last is not None:
             again = self._metrics_again()
-            greeting.append(_progress(self._last, metrics=again, marks=self._marks))
+            greeting.append(progress_of(self._last, metrics=again, marks=self._marks))
         waiting = set(map(id, self._lifecycle))
         greeting += [message for message in self._told if id(message) not in waiting]
         return greeting + self.meetings.standing() + self.supply.standing()
@@ -363,48 +357,6 @@ def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
         rank=join.rank if join else 0,
         step=step,
         secrets=tuple(plan.secrets.values()),
-    )
-
-
-def _frames(message: FromWorker) -> bytes:
-    """One frame, or several where one would be too large for all the metrics.
-
-    Raises:
-        ValueError: a part that cannot be cut is too large.
-    """
-    try:
-        return encode_frame(message)
-    except ValueError:
-        if not isinstance(message, Progress) or len(message.metrics) <= 1:
-            raise
-    half = len(message.metrics) // 2
-    first = msgspec.structs.replace(message, metrics=message.metrics[:half])
-    rest = msgspec.structs.replace(message, metrics=message.metrics[half:])
-    return _frames(first) + _frames(rest)
-
-
-def _progress(
-    position: Position,
-    *,
-    marks: Marks | None = None,
-    metrics: tuple[MetricRecord, ...] = (),
-    waiting_s: float = 0.0,
-) -> Progress:
-    return Progress(
-        generation=position.generation,
-        phase=position.phase,
-        step=position.step,
-        epoch=position.epoch,
-        total_steps=position.total_steps,
-        timing=position.timing,
-        metrics=metrics,
-        marks=marks,
-        waiting_s=round(waiting_s, 3),
-        evaluating=position.evaluating,
-        program_pid=position.program_pid,
-        signs_of_life=position.signs_of_life,
-        standby=position.standby,
-        gpu=position.gpu,
     )
 
 

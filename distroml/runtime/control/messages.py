@@ -182,6 +182,9 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     standby: Standby | None = None
     gpu: str = ""
     """UUID of the GPU that it has claimed."""
+    data_waiting_s: float = 0.0
+    """For how long it has been waiting for a registered dataset."""
+    data_problem: str = ""
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):

@@ -16,7 +16,7 @@ from distroml.consensus.state import ClusterState
 from distroml.model import Generation, Job, JobStatus, Member, Node, NodeStatus
 from distroml.reports import Former, NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.failure_detector import Health
-from distroml.runtime.coordinator.hang import HangSettings
+from distroml.runtime.coordinator.hang import HangSettings, waits_for_data
 from distroml.runtime.coordinator.node_clocks import on_our_clock
 
 
@@ -142,10 +142,16 @@ class Sighting(Struct, frozen=True, gc=False, kw_only=True):
     """Ranks that evaluate."""
     still_since_s: float = 0.0
     """When ``steps`` or ``evaluating`` last changed."""
+    starved_at_s: float | None = None
+    """When a rank was last seen to wait for a registered dataset; deadlines count from there."""
     shards_since_s: dict[int, float] = {}
     """First sight of a durable shard, by checkpoint step."""
     abandoned_since_s: dict[int, float] = {}
     """First sight that a rank, or the writer of manifests, gave up, by checkpoint step."""
+
+    def fed_since_s(self, since_s: float) -> float:
+        """``since_s``, or the end of the last wait for data if that was later."""
+        return since_s if self.starved_at_s is None else max(since_s, self.starved_at_s)
 
 
 CheckpointKey = tuple[str, int, int]
@@ -363,6 +369,7 @@ def _sighting(before: Sighting | None, job: Job, facts: Facts, now_s: float) -> 
         steps=steps,
         evaluating=evaluating,
         still_since_s=before.still_since_s if still else now_s,
+        starved_at_s=now_s if any(map(waits_for_data, seen)) else before.starved_at_s,
         finished_since_s=_first(before.finished_since_s, finished, now_s),
         shards_since_s=_firsts(before.shards_since_s, durable, now_s),
         abandoned_since_s=_firsts(before.abandoned_since_s, abandoned, now_s),

@@ -205,7 +205,7 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     # During a planned change the other ranks keep training, and the status changes with their
     # checkpoints.
     since_s = sighting.generation_since_s if run.job.outgoing else sighting.since_s
-    waited_s = turn.now.monotonic_s - since_s
+    waited_s = turn.now.monotonic_s - sighting.fed_since_s(since_s)
     late = [
         member
         for member in run.generation.members
@@ -244,7 +244,8 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
         and view.health is Health.ALIVE
     }
     sighting = sighting_of(run.job, turn.facts)
-    still_s = turn.now.monotonic_s - max(sighting.still_since_s, sighting.since_s)
+    since_s = sighting.fed_since_s(max(sighting.still_since_s, sighting.since_s))
+    still_s = turn.now.monotonic_s - since_s
     if len(seen) < len(run.generation.members):
         still_s = 0.0  # silent ranks may be the cause; leave that to the failure detector
     if run.job.spec.script is not None:

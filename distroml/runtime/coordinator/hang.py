@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.reports import WorkerFact, WorkerPhase
+from distroml.reports import StepTiming, WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
 
 STANDSTILL = "no rank completed a step"
@@ -90,10 +90,23 @@ def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float
     """How long a step, or an evaluation, may take at most before somebody is said to hang."""
     if any(fact.evaluating for fact in ranks.values()):
         return settings.ceiling_s
-    slowest_s = max((fact.timing.slowest_s for fact in ranks.values() if fact.timing), default=0.0)
+    slowest_s = _slowest_step_s([fact.timing for fact in ranks.values() if fact.timing])
     if slowest_s <= 0:
         return settings.ceiling_s
     return min(settings.ceiling_s, max(settings.floor_s, settings.steps * slowest_s))
+
+
+def _slowest_step_s(timings: list[StepTiming]) -> float:
+    """A rank leaves its wait for a dataset out of its steps, but cannot tell that of another rank from slowness. So where
+    datasets are read, the rank that waited knows best."""
+    slowest_s = [one.slowest_s for one in timings if one.slowest_s > 0]
+    reads = any(one.data_wait_s is not None for one in timings)
+    return min(slowest_s, default=0.0) if reads else max(slowest_s, default=0.0)
+
+
+def waits_for_data(fact: WorkerFact) -> bool:
+    """Whether a worker waits for a registered dataset, and has said so just now. That is no hang, and no late start."""
+    return fact.data_waiting_s > 0 and fact.silent_s < SILENT_S and fact.ended_at is None
 
 
 def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:

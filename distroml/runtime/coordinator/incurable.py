@@ -1,5 +1,5 @@
-"""Whether an error is bound to recur: an invalid spec, or the same exception at the same step or
-repeatedly.
+"""Whether an error is bound to recur: an invalid spec or dataset, or the same exception at the same step
+or repeatedly.
 
 Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader decides
 alike. A retry costs little, and giving up too early costs the run. So in doubt the run is tried
@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import re
 
-from distroml.errors import InvalidSpec, all_kinds
+from msgspec.structs import replace
+
+from distroml.errors import InvalidDataset, InvalidSpec, all_kinds
 from distroml.model import BLAMELESS, Cause, FailureKind, Job
 
 MAX_SAME_IN_A_ROW = 3
@@ -19,10 +21,17 @@ MAX_SAME_IN_A_ROW = 3
 between."""
 MAX_QUOTED_BYTES = 300
 """How much of an error a reason quotes, so that what follows from it has room too."""
+MAX_DATA_BYTES = 800
+"""The same for an error of a dataset, which has a URL and a file's name."""
 COMPARED_CHARACTERS = 800
 """The log has the first part of an error only, and numbers in it may have had other lengths."""
 
 _WRONG_SPEC = tuple(f"{kind.__name__}: " for kind in all_kinds(InvalidSpec))
+_WRONG_DATA = re.compile(
+    rf"^(?:distroml\.errors\.)?((?:{'|'.join(one.__name__ for one in all_kinds(InvalidDataset))}): .*)",
+    re.MULTILINE,
+)
+"""A traceback names the module too."""
 _MOMENTARY = re.compile(
     r"out of memory|can't allocate|cannot allocate|MemoryError|ALLOC_FAILED|no space left|quota exceeded"
     r"|too many open files|resource temporarily unavailable|resource busy|text file busy"
@@ -31,7 +40,7 @@ _MOMENTARY = re.compile(
     r"|timed? ?out|temporar|try again|retries exceeded|too many requests|unavailable|bad gateway"
     r"|connection\w*error|connection (was )?(reset|refused|closed|aborted|lost|broken)|broken ?pipe|closed by peer"
     r"|\b(nccl|gloo|cuda error|cuda driver|cudnn|cublas)"
-    r"|dataloader worker|\bkilled\b|StoreError|CheckpointAway|OutcomeUnknown",
+    r"|dataloader worker|\bkilled\b|StoreError|CheckpointAway|DataAway|OutcomeUnknown",
     re.IGNORECASE,
 )
 """Error messages that indicate a transient fault."""
@@ -70,6 +79,10 @@ def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
     has_trained = job.total_steps is not None
     if error.startswith(_WRONG_SPEC) and not has_trained:
         return f"{_quoted(cause)}; the specification is wrong, so no retry can help"
+    if _WRONG_DATA.match(error):
+        # A DataLoader raises it again with other words; the file's name is in the last.
+        told = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
+        return f"{_quoted(replace(cause, error=told), MAX_DATA_BYTES)}; no retry can help"
     if _is_momentary(cause):
         return None
     if _has_come_before(job, cause, highest_step):
@@ -137,10 +150,10 @@ def _is_momentary(cause: Cause) -> bool:
     return any(_MOMENTARY.search(line) for line in (cause.error or "", *told))
 
 
-def _quoted(cause: Cause) -> str:
+def _quoted(cause: Cause, limit_bytes: int = MAX_QUOTED_BYTES) -> str:
     """The error on one line, with who reported it: other nodes may have what this one lacks."""
     text = " ".join((cause.error or "").split()).rstrip(".")
     data = text.encode()
-    if len(data) > MAX_QUOTED_BYTES:
-        text = data[:MAX_QUOTED_BYTES].decode(errors="ignore") + " …"
+    if len(data) > limit_bytes:
+        text = data[:limit_bytes].decode(errors="ignore") + " …"
     return f"{text} (worker {cause.rank} on node {cause.node})"

@@ -8,6 +8,7 @@ loader had fetched ahead when a rank was lost.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -19,6 +20,7 @@ from distroml.runtime.elastic.randomness import Randomness
 from distroml.runtime.elastic.values import has_state_dict
 
 _END = object()
+_READER = "distroml.runtime.datasets.reading.dataset"
 _LOADER_OPTIONS = (
     "num_workers",
     "pin_memory",
@@ -172,6 +174,15 @@ class _Fetcher(Dataset[Any]):
         object.__setattr__(torch.utils.data.get_worker_info(), "dataset", self._dataset)
         if self._begin is not None:
             self._begin(number)
+
+
+def reads_registered() -> bool:
+    """Whether the script has opened a registered dataset; nothing else imports their reader."""
+    return _READER in sys.modules
+
+
+def is_registered(loader: object) -> bool:
+    return reads_registered() and isinstance(loader, sys.modules[_READER].Dataset)
 
 
 def _parts_of(loader: object) -> list[Any]:

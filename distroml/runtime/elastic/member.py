@@ -29,6 +29,8 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import end_process
 from distroml.runtime.control.messages import Progress
+from distroml.runtime.datasets.reading.waits import AWAY_LIMIT_S
+from distroml.runtime.elastic.batches import reads_registered
 from distroml.runtime.elastic.gradients import BackwardWatch, GradientMean
 from distroml.runtime.elastic.keeping import Keeping
 from distroml.runtime.elastic.launchers import Standalone, Worker
@@ -175,6 +177,7 @@ class Member:
 
     def _meet(self) -> None:
         group, state, launcher = self.group, self._state, self._launcher
+        group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.open()
         self._gradients = GradientMean(
             group, state.parameters, state.device, self._spec.compression, self._feedback

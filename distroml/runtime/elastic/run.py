@@ -5,18 +5,19 @@ from __future__ import annotations
 import os
 import struct
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from numbers import Integral
 from pathlib import Path
-from typing import Any, SupportsFloat
+from typing import TYPE_CHECKING, Any, SupportsFloat
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from distroml.errors import DistroMLError
-from distroml.runtime.elastic.batches import Batches
+from distroml.runtime.data.order import Schedule
+from distroml.runtime.elastic.batches import Batches, is_registered
 from distroml.runtime.elastic.launchers import place_in_environment
 from distroml.runtime.elastic.member import Member
 from distroml.runtime.elastic.options import as_spec, is_option
@@ -28,6 +29,9 @@ from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.telling import count_steps
 from distroml.runtime.training.state.own_generators import GENERATORS
 from distroml.spec import JobSpec
+
+if TYPE_CHECKING:
+    from distroml.runtime.elastic.dataset_batches import DatasetBatches
 
 _NUMBER = struct.Struct(">d")
 _ONE_LOOP = (
@@ -143,18 +147,62 @@ class Run:
             self._registry.add(thing, name)
 
     def batches(
-        self, loader: Iterable[Any], *, seed: int = 0, sharded: bool | None = None
-    ) -> Batches:
-        """Register a loader. ``next`` of the result is this rank's next batch, epoch after epoch.
+        self,
+        loader: Iterable[Any],
+        *,
+        seed: int = 0,
+        sharded: bool | None = None,
+        batch_size: int | None = None,
+        drop_last: bool = False,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> Batches | DatasetBatches:
+        """Register a loader, or a ``distroml.dataset``. ``next`` of the result is this rank's next batch, epoch after epoch.
 
         Args:
             seed: of shuffling and augmentation; the same on all ranks.
             sharded: whether the loader gives only this rank's share, as is assumed with a ``DistributedSampler``. Otherwise
                 its batches are dealt out to the ranks in turn.
+            batch_size, drop_last, collate: for a ``distroml.dataset``. A batch counts the samples of all ranks together, and
+                is the same on any number of them.
         """
         seed = _whole(seed, "seed", least=0)
+        if is_registered(loader):
+            if sharded is not None:
+                raise DistroMLError(
+                    "A distroml.dataset is shared out by itself; leave 'sharded' out."
+                )
+            return self._dataset_batches(loader, seed, batch_size, drop_last, collate)
+        if batch_size is not None or drop_last or collate is not None:
+            raise DistroMLError(
+                "batch_size, drop_last and collate of run.batches are for a distroml.dataset; a "
+                f"{type(loader).__name__} makes its batches itself."
+            )
         batches = Batches(loader, self._place_in_loop, seed=seed, sharded=sharded)
         self._remembers_place |= batches.sharded
+        self.register(batches)
+        return batches
+
+    def _dataset_batches(
+        self,
+        dataset: Any,
+        seed: int,
+        batch_size: int | None,
+        drop_last: bool,
+        collate: Callable[[list[Any]], Any] | None,
+    ) -> DatasetBatches:
+        from distroml.runtime.elastic.dataset_batches import (
+            DatasetBatches,  # see ``reads_registered``
+        )
+
+        size = _whole(batch_size, "batch_size of run.batches(dataset)", least=1)
+        batches = DatasetBatches(
+            dataset,
+            Schedule(len(dataset), size, drop_last),
+            self._place_in_loop,
+            lambda: self.interrupted,
+            seed=seed,
+            collate=collate,
+        )
         self.register(batches)
         return batches
 

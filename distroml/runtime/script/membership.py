@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from distroml.errors import InvalidSpec
 from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
+from distroml.runtime.control.data_waits import WaitMeter
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.meetings import NotMet
@@ -87,7 +88,10 @@ class Membership:
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
-        self.progress = ScriptProgress(saves, restarted=join.generation > 1)
+        self.progress = ScriptProgress(
+            saves, restarted=join.generation > 1, tells_waits=join.rank == 0
+        )
+        self._data_waits = WaitMeter(around.link.data_waits.waited_s)
 
     def live(self) -> WorkerOutcome | Left:
         """Until the script is done, has failed, or is to stop. Call ``leave`` before the next one.
@@ -224,6 +228,7 @@ class Membership:
         around, reserve = self._around, self._keeper.reserve
         keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
         loop = self._relay.progress
+        self.progress.waited(self._data_waits.lap_s())
         if loop is not None:
             stepped = loop.marks is not None and loop.marks.stepped_at is not None
             self.progress.follow(loop.step, time.monotonic() if stepped else None)

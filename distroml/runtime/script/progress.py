@@ -6,10 +6,14 @@ best source counts: the optimizer's own number, then the step at which the file 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
+from msgspec.structs import replace
+
 from distroml.reports import StepTiming
+from distroml.runtime.control.data_waits import DATA_WAIT
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.script.metrics import Reading
 from distroml.runtime.script.news import Loaded, Logged, Meets, Met, News, Saved, Started, Stepped
@@ -38,9 +42,12 @@ class ScriptProgress:
     Args:
         saves: at which steps the ranks last saved files, as far as a worker saw it.
         restarted: whether the script may go on from an earlier start.
+        tells_waits: whether its waits for datasets become a metric; rank 0 speaks for all.
     """
 
-    def __init__(self, saves: Saves | None = None, *, restarted: bool = False) -> None:
+    def __init__(
+        self, saves: Saves | None = None, *, restarted: bool = False, tells_waits: bool = True
+    ) -> None:
         self.step = 0
         self.saves = dict(saves or {})
         self.resume_step: int | None = None
@@ -61,6 +68,10 @@ class ScriptProgress:
         self._sources: dict[str, Source] = {}
         self._calls: dict[str, int] = {}
         self._pending: dict[int, dict[str, float]] = {}
+        self._tells_waits = tells_waits
+        self._waited_s: float | None = None
+        """For registered datasets, and not yet counted to a step. None: it reads none."""
+        self._followed_s: float | None = None
 
     @property
     def alone(self) -> bool:
@@ -70,6 +81,11 @@ class ScriptProgress:
     def learn(self, saves: Saves) -> None:
         """Take note of saves; the newest are kept."""
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
+
+    def waited(self, lap_s: float | None) -> None:
+        """Take what its processes have waited for registered datasets since the last call."""
+        if lap_s is not None:
+            self._waited_s = (self._waited_s or 0.0) + lap_s
 
     def hear(self, told: Iterable[News], now_s: float) -> None:
         """Take what the script's processes have reported."""
@@ -98,9 +114,30 @@ class ScriptProgress:
                 self._add(source, one.step, one.values, now_s)
 
     def follow(self, step: int, stepped_s: float | None) -> None:
-        """Take the step from a loop that counts for itself (``distroml.elastic``)."""
+        """Take the step from a loop that counts for itself (``distroml.elastic``).
+
+        Args:
+            stepped_s: the present time, once it has made a step in this generation.
+        """
+        made = step - self.step
         self.step, self.counted, self._met, self._restarted = step, True, True, False
         self.stepped_s = self.stepped_s or stepped_s
+        if stepped_s is not None and (made > 0 or self._followed_s is None):
+            self._book(self._followed_s, stepped_s, made)
+            self._followed_s = stepped_s
+
+    def with_waits(self, timing: StepTiming | None) -> StepTiming | None:
+        """The timing of such a loop, with its waits for datasets, of which it knows nothing itself."""
+        own = self._clock.timing()
+        if timing is None or own is None or own.data_wait_s is None:
+            return timing
+        return replace(
+            timing,
+            data_s=own.data_wait_s,
+            data_wait_s=own.data_wait_s,
+            compute_s=max(0.0, timing.compute_s - own.data_wait_s),
+            slowest_s=min(timing.slowest_s, own.slowest_s),
+        )
 
     def records(self, at: float) -> list[MetricRecord]:
         """The metrics since the last call."""
@@ -116,8 +153,6 @@ class ScriptProgress:
         self._stepping = {told.pid, *self._stepping} if together else {told.pid}
         if together:
             return
-        if self.last_step_s is not None:
-            self._clock.add(max(0.0, told.monotonic_s - self.last_step_s), 0.0, 0.0, 0.0)
         if not self.counted:
             self.counted, self.stepped_s = True, told.monotonic_s
             if told.step and (
@@ -126,7 +161,21 @@ class ScriptProgress:
                 self.resume_step = told.step - 1
             self.step = self.resume_step or 0
         self.step += 1
+        self._book(self.last_step_s, told.monotonic_s)
         self.last_step_s = told.monotonic_s
+
+    def _book(self, began_s: float | None, ended_s: float, steps: int = 1) -> None:
+        """Count a time, and the waits that fit into it, to so many steps up to the present one."""
+        lasted_s = math.inf if began_s is None else max(0.0, ended_s - began_s)
+        steps = 1 if began_s is None else steps
+        wait_s = None
+        if self._waited_s is not None:
+            wait_s = min(self._waited_s, lasted_s) / steps
+            self._waited_s = max(0.0, self._waited_s - lasted_s)
+            if self._tells_waits:
+                self._pending.setdefault(self.step, {}).setdefault(DATA_WAIT, wait_s)
+        if began_s is not None:
+            self._clock.add(lasted_s / steps, 0.0, 0.0, 0.0, wait_s)
 
     def _add(
         self, source: Source, step: int | None, values: Mapping[str, float], now_s: float

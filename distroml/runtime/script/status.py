@@ -60,7 +60,7 @@ class Status:
             phase=WorkerPhase.CONNECTING if joins else WorkerPhase.TRAINING,
             step=progress.step,
             total_steps=loop.total_steps if loop else None,
-            timing=loop.timing if loop else progress.timing,
+            timing=progress.with_waits(loop.timing) if loop else progress.timing,
             evaluating=observer.evaluating,
             program_pid=observer.pid,
             signs_of_life=observer.signs_of_life,

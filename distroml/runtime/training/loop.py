@@ -9,16 +9,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from distroml.reports import WorkerPhase
-from distroml.runtime.control.console import say
+from distroml.runtime.control.data_waits import DATA_WAIT, WaitMeter
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
-from distroml.runtime.training import early_stopping, scheduling
+from distroml.runtime.training import scheduling
 from distroml.runtime.training.adapter import FrameworkAdapter
-from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch
+from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn, take_stop
@@ -30,12 +30,14 @@ from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.snapshot import Checkpointer
-from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step_metrics import StepMetrics
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.strategies.strategy import Strategy
 from distroml.runtime.training.timing import StepClock
 from distroml.runtime.training.traffic_meter import TrafficMeter
+from distroml.runtime.training.verdicts import judge, warn_without_best_metric
+from distroml.runtime.training.verdicts import said_in as said_in
 
 
 @dataclass
@@ -64,6 +66,7 @@ class Training:
     """The newest one that the ranks have agreed to answer."""
     on_first_step: Callable[[], None] = lambda: None
     clock: StepClock = field(default_factory=StepClock)
+    data_waits: WaitMeter = field(default_factory=WaitMeter)
     _withdrew: str = ""
     """Why the run was over before the last step that was tried. Another rank may have left that
     step without knowing, so this is not part of the run's state; the request is, and ranks work it
@@ -73,7 +76,8 @@ class Training:
     _own_loss: bool | None = None
     """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
-    _checked_best_metric: bool = False
+    _has_evaluated: bool = False
+    _reads_registered: bool = False
     _has_stepped: bool = False
 
     def __post_init__(self) -> None:
@@ -110,7 +114,7 @@ class Training:
             return None
         self.strategy.before_saving(self.state)
         return self.checkpointer.save_last(
-            self.run.blob(self.strategy),
+            self._to_save(),
             self.state.step,
             self.source.cursor(self.state.step),
             self.answered,
@@ -136,7 +140,7 @@ class Training:
         """Train on one global batch, and return the combined flags of all ranks."""
         began_s = time.perf_counter()
         dist, run = self.dist, self.run
-        parts = self.source.at(self.state.step, dist)
+        parts = self._batches(dist)
         data_s = time.perf_counter() - began_s
         lr = lr_of(self.state)
         self._places = scheduling.places(self.state.scheduler)
@@ -158,12 +162,27 @@ class Training:
         returned, stop = take_stop(returned)
         self._take_word(stop=stop, flags=totals.flags)
         step_time = time.perf_counter() - began_s
-        self.clock.add(step_time, data_s, dist.waited_s, totals.least_waited_s)
+        data_wait_s = self._if_registered(parts[0].data_wait_s)
+        self.clock.add(step_time, data_s, dist.waited_s, totals.least_waited_s, data_wait_s)
         throughput = parts[0].batch_samples / step_time
         speed = {"lr": lr, "step_time": step_time, "throughput": throughput}
+        speed |= self._wait_metric(totals.data_wait_s)
         self._tell_of_step(totals, returned, parts[-1].samples, speed)
         self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
         return totals.flags
+
+    def _batches(self, ranks: Ranks) -> list[LocalBatch]:
+        """This rank's shards of the next step, with how long it waited for them."""
+        parts = self.source.at(self.state.step, ranks)
+        waited_s = self.data_waits.lap_s()
+        self._reads_registered = waited_s is not None
+        return [replace(part, data_wait_s=waited_s) for part in parts] if waited_s else parts
+
+    def _if_registered(self, waited_s: float) -> float | None:
+        return waited_s if self._reads_registered else None
+
+    def _wait_metric(self, waited_s: float) -> dict[str, float]:
+        return {DATA_WAIT: waited_s} if self._reads_registered or waited_s else {}
 
     def _complete(self, part: LocalBatch, totals: StepTotals) -> None:
         """Bring the run to the end of a step of which ``part`` was one; needs no other rank."""
@@ -192,6 +211,8 @@ class Training:
             self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
 
     def _with_bytes(self, values: dict[str, float]) -> dict[str, float]:
+        if len(values) > MAX_METRIC_NAMES:
+            values.pop(DATA_WAIT, None)
         for name, size_bytes in self._meter.step().items():
             if len(values) < MAX_METRIC_NAMES:  # the user's own come first
                 values.setdefault(name, size_bytes)
@@ -281,7 +302,7 @@ class Training:
         self.answered = max(self.answered, save_request)
         if not flags and not self._is_over:
             self._save_if_due(busy=busy, any_busy=any_busy, asked=asked)
-        self.clock.saw_pause(time.perf_counter() - began_s)
+        self.clock.saw_pause(time.perf_counter() - began_s - (self.data_waits.lap_s() or 0.0))
 
     @contextmanager
     def _taking_long(self) -> Iterator[None]:
@@ -328,51 +349,20 @@ class Training:
         with measuring(self.state), computing_in(spec.precision, self.dist.device.type):
             returned, stop = take_stop(self.strategy.evaluate(self.state, self.dist))
             found = as_metrics(returned, "evaluate")
-            stopping, ended = self._judge(found, stop=stop)
+            stopping, ended = judge(spec, run, self.dist, found, stop=stop)
         if scheduling.places(self.state.scheduler) != before:
             self._leave_scheduler(step)
         run.evaluated, run.course.stopping = step, stopping
         run.course.ended = run.course.ended or ended
         values = first_of(found, MAX_METRIC_NAMES)
-        self._check_best_metric(run.metrics | values)
+        if self.dist.rank == 0 and (self._is_over or not self._has_evaluated):
+            warn_without_best_metric(spec, run.metrics | values, step)
+        self._has_evaluated = True
         if not values:
             self.link.progress(self.position())
             return
         run.note(values)
         self._tell(MetricRecord(step, self.state.epoch, time.time(), values))
-
-    def _check_best_metric(self, reported: dict[str, float]) -> None:
-        """Check for the metric after the first evaluation and the last. A missing one is not an
-        error, since a later step may still report it."""
-        saving = self.adapter.spec.checkpointing
-        is_due = self._is_over or not self._checked_best_metric
-        self._checked_best_metric = True
-        if (
-            is_due
-            and self.dist.rank == 0
-            and saving.keep_best
-            and saving.best_metric not in reported
-        ):
-            say(
-                f"checkpointing.best_metric is {saving.best_metric!r}, which the job has not reported by step "
-                f"{self.state.step}, so no checkpoint is kept as the best. It reports: {', '.join(sorted(reported)) or 'nothing'}."
-            )
-
-    def _judge(self, found: dict[str, float], *, stop: bool) -> tuple[early_stopping.Progress, str]:
-        """What all ranks conclude from an evaluation: how ``early_stopping`` stands, and why the run is over, if it is."""
-        rule, so_far = self.adapter.spec.early_stopping, self.run.course.stopping
-        value = None if rule is None else found.get(rule.metric)
-        # All follow rank 0's result: an evaluation that differs by rank, or runs only there, must
-        # not split the ranks.
-        told = self.dist.all_gather([stop, value is not None, value or 0.0])
-        _, has_value, value = told[0]
-        ended = said_in("evaluate", self.state.step) if any(row[0] for row in told) else ""
-        if rule is not None and not has_value and not so_far.has_begun:
-            raise early_stopping.missing_metric(rule, found, self.dist.rank)
-        if rule is None or not has_value:
-            return so_far, ended
-        stopping, reason = early_stopping.judge(rule, so_far, value, self.state.step)
-        return stopping, ended or reason or ""
 
     def _save_is_due(self, *, asked: bool) -> bool:
         every = self.adapter.spec.checkpointing.every_n_steps
@@ -386,11 +376,17 @@ class Training:
             return
         if not any_busy:
             self.strategy.before_saving(self.state)
-            blob, cursor = self.run.blob(self.strategy), self.source.cursor(step)
+            blob, cursor = self._to_save(), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
             self.checkpointer.save(blob, step, cursor, self.answered, pieces=pieces)
         elif busy:
             self.checkpointer.leave_out(step)
+
+    def _to_save(self) -> StateBlob:
+        """A checkpoint has the values of rank 0."""
+        step, shards = self.state.step, self.dist.shards.count
+        position = self.source.position(step, shards) if self.dist.rank == 0 else None
+        return self.run.blob(self.strategy, position)
 
     def _tell(self, record: MetricRecord) -> None:
         """Keep a record, in case that rank 0, which reports it, is lost."""
@@ -403,7 +399,3 @@ def lr_of(state: TrainState) -> float:
     """Learning rate of the first group of the first optimizer."""
     first = next(iter(optimizers_of(state).values()))
     return float(first.param_groups[0]["lr"])
-
-
-def said_in(method: str, step: int) -> str:
-    return f"{method} asked to stop after step {step}"

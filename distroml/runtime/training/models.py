@@ -43,15 +43,17 @@ class MLP(nn.Module):
 class CNN(nn.Module):
     """Two convolutions with BatchNorm, pooling and a linear head: [n, pixels] to [n, classes].
 
-    The pixels of one sample are laid out as a square, padded with zeros.
+    The pixels of one sample are laid out as a square for each of its ``colours``, padded with zeros.
     """
 
-    def __init__(self, inputs: int, channels: int, dropout: float, classes: int) -> None:
+    def __init__(
+        self, inputs: int, channels: int, dropout: float, classes: int, colours: int = 1
+    ) -> None:
         super().__init__()
-        self.side = math.isqrt(inputs - 1) + 1
+        self.colours, self.side = colours, math.isqrt(inputs // colours - 1) + 1
         pooled = max(1, self.side // 2)
         self.features = nn.Sequential(
-            nn.Conv2d(1, channels, 3, padding=1, bias=False),
+            nn.Conv2d(colours, channels, 3, padding=1, bias=False),
             nn.BatchNorm2d(channels),
             nn.ReLU(),
             nn.Conv2d(channels, 2 * channels, 3, padding=1, bias=False),
@@ -72,10 +74,10 @@ class CNN(nn.Module):
 
     def _square(self, inputs: Tensor) -> Tensor:
         pixels = inputs.flatten(1)
-        missing = self.side**2 - pixels.shape[1]
+        missing = self.colours * self.side**2 - pixels.shape[1]
         if missing:
             pixels = functional.pad(pixels, (0, missing))
-        return pixels.view(-1, 1, self.side, self.side)
+        return pixels.view(-1, self.colours, self.side, self.side)
 
 
 class Block(nn.Module):

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 from torch import Tensor
 
+from distroml.runtime.checkpoint.data_position import POSITION_VALUE, DataPosition
 from distroml.runtime.checkpoint.manifest import LEDGER_VALUE, METRICS_VALUE, VALUES_PREFIX
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.user_code import run_values
@@ -140,8 +141,8 @@ class Run:
             self.records.extend(own)
         self.records.extend(records)
 
-    def blob(self, serializer: Serializer) -> StateBlob:
-        """The state at rest, with what belongs to the run."""
+    def blob(self, serializer: Serializer, position: DataPosition | None = None) -> StateBlob:
+        """The state at rest, with what belongs to the run; a checkpoint also has its ``position``."""
         blob = serializer.serialize_state(self.state)
         more: dict[str, Any] = {"course": msgspec.to_builtins(self.course)}
         if self.data:
@@ -158,6 +159,8 @@ class Run:
             RUN_VALUE: more,
             **run_values(),
         }
+        if position is not None:
+            own[POSITION_VALUE] = msgspec.to_builtins(position)
         return StateBlob(blob.tensors | waiting, {**blob.values, **own})
 
 

@@ -18,22 +18,38 @@ class StepClock:
     def __init__(self) -> None:
         self._means: list[float] | None = None
         self._recent: deque[float] = deque(maxlen=SLOWEST_OF)
+        self._reads_registered = False
 
-    def add(self, step_s: float, data_s: float, waited_s: float, least_waited_s: float) -> None:
+    def add(
+        self,
+        step_s: float,
+        data_s: float,
+        waited_s: float,
+        least_waited_s: float,
+        data_wait_s: float | None = None,
+    ) -> None:
         """A step took ``step_s``; of that ``data_s`` went to samples and ``waited_s`` to exchanges.
 
         What the rank that waited least had to wait (one step earlier: it travels with the note) is the price of the
         exchange itself; the rest is idleness, because others were late.
+
+        Args:
+            data_wait_s: what it waited for registered datasets, if it reads any. That says nothing of how long steps
+                take, so it is no part of ``slowest_s``.
         """
         communication_s = min(waited_s, least_waited_s)
+        self._reads_registered |= data_wait_s is not None
+        data_wait_s = min(step_s, data_wait_s or 0.0)  # a loader's processes also wait in between
+        data_s = max(data_s, data_wait_s)
         parts = [
             step_s,
             data_s,
             max(0.0, step_s - data_s - waited_s),
             communication_s,
             waited_s - communication_s,
+            data_wait_s,
         ]
-        self._recent.append(step_s)
+        self._recent.append(step_s - data_wait_s)
         if self._means is None:
             self._means = parts
         else:
@@ -51,7 +67,9 @@ class StepClock:
         """The present means; None before the first step."""
         if self._means is None:
             return None
-        step_s, data_s, compute_s, communication_s, idle_s = (round(m, 6) for m in self._means)
+        step_s, data_s, compute_s, communication_s, idle_s, data_wait_s = (
+            round(mean, 6) for mean in self._means
+        )
         return StepTiming(
             step_s=step_s,
             data_s=data_s,
@@ -59,4 +77,5 @@ class StepClock:
             communication_s=communication_s,
             idle_s=idle_s,
             slowest_s=round(max(self._recent), 6),
+            data_wait_s=data_wait_s if self._reads_registered else None,
         )

@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.reports import Marks, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
+from distroml.runtime.control.data_waits import WaitMeter
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import Join
@@ -66,11 +67,12 @@ class Membership:
             meetings=link.meetings,
             local_rank=join.local_rank,
             device=prepared.adapter.device,
+            owners=join.owners,
         )
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
-        self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size)
+        self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size, join.owners)
         kind = PieceSettlement if self._layout.holders else Settlement
         self._settlement = kind(join, group, prepared, link, flags)
 
@@ -173,6 +175,7 @@ class Membership:
             any_busy=self._settlement.any_busy,
             save_request=self._save_request,
             on_first_step=self._on_first_step,
+            data_waits=WaitMeter(self._link.data_waits.waited_s),
         )
 
     def _checkpointer(self) -> Checkpointer:

@@ -5,6 +5,7 @@ import math
 import pytest
 
 from distroml.errors import DistroMLError
+from distroml.reports import StepTiming
 from distroml.runtime.script.inside.line import PIPE, Line
 from distroml.runtime.script.inside.rank import Rank
 from distroml.runtime.script.metrics import Reading
@@ -73,3 +74,27 @@ def test_log_checks_its_values_outside_of_a_job_too():
         log(loss="high")
     with pytest.raises(DistroMLError, match=r"step=1\.5"):
         log(loss=1, step=1.5)
+
+
+def test_a_wait_for_data_is_a_metric_of_its_step_and_no_part_of_the_slowest():
+    progress = ScriptProgress()
+    progress.waited(7.0)
+    progress.hear([Stepped(10.0), Stepped(11.0)], 11.0)
+    for _ in range(3):
+        progress.waited(100.0)
+        progress.hear([], 300.0)
+    progress.hear([Stepped(313.0)], 313.0)
+    assert recorded(progress) == {1: {"data_wait": 7}, 2: {"data_wait": 0}, 3: {"data_wait": 300}}
+    assert (progress.timing.slowest_s, progress.timing.data_wait_s) == (2.0, 30.0)
+
+
+def test_the_timing_of_an_elastic_loop_gets_its_waits():
+    own = StepTiming(step_s=9, data_s=0, compute_s=9, communication_s=0, idle_s=0, slowest_s=101)
+    progress = ScriptProgress()
+    progress.follow(40, 1.0)
+    progress.follow(41, 2.0)
+    assert progress.with_waits(own) == own and not recorded(progress)
+    progress.waited(100.0)
+    progress.follow(42, 103.0)
+    assert progress.with_waits(own).slowest_s == 1.0
+    assert recorded(progress) == {42: {"data_wait": 100}}

@@ -1,7 +1,7 @@
 """Where the step loop's batches come from; here: samples by index, in our order.
 
 Batches come by logical shard, so who computes a shard changes nothing about what is in it.
-``loaded`` handles the user's own data loaders, ``streamed`` handles data without index or length.
+``loaded`` handles the user's own data loaders, ``streamed`` data without index or length, ``registered`` registered datasets.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from torch.utils.data import Dataset as TorchDataset
 
 from distroml.errors import DistroMLError
 from distroml.reports import DataCursor
+from distroml.runtime.checkpoint.data_position import DataPosition
+from distroml.runtime.data.mixing import STAND_IN_SAMPLES
 from distroml.runtime.data.order import Schedule
 from distroml.runtime.training.batches.collated import Collate, CollatedDataset
 from distroml.runtime.training.batches.datasets import Synthetic, TensorPairs, Windows
@@ -26,8 +28,6 @@ from distroml.runtime.training.batches.sample_order import Indices, SampleOrder
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.state.seeding import seed_all
 
-STAND_IN_SAMPLES = 2
-"""Samples in the batch that a rank without samples computes on. BatchNorm needs more than one."""
 _BUILT_IN = (Synthetic, TensorPairs, Windows)
 """Datasets that draw nothing at random. Seeding for them would cost a small model several percent of a step."""
 
@@ -61,6 +61,8 @@ class LocalBatch:
     ends_epoch: bool
     ids_digest: tuple[float, float] = NO_IDS
     """Which samples are in it (see ``ledger``)."""
+    data_wait_s: float = 0.0
+    """How long its rank waited for registered datasets in this step."""
 
 
 class Ranks(Protocol):
@@ -101,6 +103,10 @@ class BatchSource(Protocol):
         """Restore what ``values`` returned, on any rank. Called before the first ``at`` of a generation."""
         return
 
+    def position(self, step: int, shards: int) -> DataPosition | None:
+        """For people: where ``shards`` logical shards go on reading after ``step`` steps; None if ``cursor`` says it all."""
+        return None
+
 
 class IndexedBatches(BatchSource):
     """Batches of a dataset in the deterministic order of ``runtime.data.order``.
@@ -121,15 +127,7 @@ class IndexedBatches(BatchSource):
         least_samples: int = 1,
     ) -> None:
         samples = len(dataset)
-        if samples < 1:
-            raise DistroMLError("The training dataset is empty: len(dataset) is 0.")
-        schedule = Schedule(samples, batch_size, drop_last, least_samples)
-        if schedule.batches_per_epoch == 0:
-            raise DistroMLError(
-                f"The training dataset has {samples} samples, fewer than hyperparameters.batch_size ({batch_size}), and "
-                "hyperparameters.drop_last leaves out what does not fill a batch: nothing is left to train on.",
-                field="hyperparameters.drop_last",
-            )
+        schedule = schedule_of(samples, batch_size, drop_last, least_samples)
         name = _name_of(dataset)
         whole = dataset.samples if isinstance(dataset, CollatedDataset) else dataset
         self.digest = f"{name}/{samples}/{_chosen(whole)}"
@@ -173,6 +171,20 @@ class IndexedBatches(BatchSource):
                 f"The training dataset had {self._schedule.samples} samples and has {now} in epoch {epoch}; its length "
                 "must stay as it is. Data that change belong in build_dataloader."
             )
+
+
+def schedule_of(samples: int, batch_size: int, drop_last: bool, least_samples: int) -> Schedule:
+    """Raises ``DistroMLError`` where an epoch would have no batch."""
+    if samples < 1:
+        raise DistroMLError("The training dataset is empty: len(dataset) is 0.")
+    schedule = Schedule(samples, batch_size, drop_last, least_samples)
+    if schedule.batches_per_epoch == 0:
+        raise DistroMLError(
+            f"The training dataset has {samples} samples, fewer than hyperparameters.batch_size ({batch_size}), and "
+            "hyperparameters.drop_last leaves out what does not fill a batch: nothing is left to train on.",
+            field="hyperparameters.drop_last",
+        )
+    return schedule
 
 
 def as_dataset(samples: Any, collate: Collate = default_collate) -> Dataset:

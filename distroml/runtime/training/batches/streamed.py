@@ -11,10 +11,10 @@ from torch.utils.data import IterableDataset
 from distroml.errors import DistroMLError
 from distroml.reports import DataCursor
 from distroml.runtime.data.epochs import EpochEnds
+from distroml.runtime.data.mixing import STAND_IN_SAMPLES
 from distroml.runtime.data.order import rank_slice
 from distroml.runtime.training.batches.collated import Collate, join
 from distroml.runtime.training.batches.indexed import (
-    STAND_IN_SAMPLES,
     BatchSource,
     LocalBatch,
     Ranks,

@@ -1,0 +1,60 @@
+"""Where in registered datasets a checkpoint stands, for people. Pure.
+
+A run goes on from its step alone. This is written beside it, so that it can be read without the dataset's index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+POSITION_VALUE = "distroml.data"
+"""Its key among the values of a state."""
+MAX_PLACED_SHARDS = 64
+MAX_PLACES = 256
+
+
+class DatasetRead(Struct, frozen=True, kw_only=True):
+    """One of the datasets that a run reads."""
+
+    dataset: Annotated[str, Meta(description="name and version, such as wiki@3")]
+    digest: str
+    samples: int
+    weight: float
+    lanes: int
+    samples_consumed: Annotated[int, Meta(description="over all of its epochs")]
+
+
+class NextSample(Struct, frozen=True, kw_only=True):
+    """The first sample that a logical shard has of a dataset in the next step."""
+
+    shard: int
+    dataset: str
+    epoch: Annotated[int, Meta(description="of that dataset; in a mix each has its own")]
+    file: str
+    sample: Annotated[int, Meta(description="its number in the file, from 0")]
+    id: Annotated[int, Meta(description="its number in the dataset, from 0")]
+
+
+class DataPosition(Struct, frozen=True, kw_only=True):
+    """How far a run has read its registered datasets."""
+
+    datasets: list[DatasetRead]
+    samples_consumed: int
+    batches_per_epoch: int
+    shards: Annotated[int, Meta(description="logical shards of a batch")]
+    places: Annotated[
+        list[NextSample],
+        Meta(description=f"of the first {MAX_PLACED_SHARDS} shards, {MAX_PLACES} at most"),
+    ]
+
+
+def position_in(values: Mapping[str, Any]) -> DataPosition | None:
+    """What the values of a manifest say; None where the run read no registered dataset."""
+    try:
+        return msgspec.convert(values.get(POSITION_VALUE), DataPosition)
+    except msgspec.ValidationError:
+        return None

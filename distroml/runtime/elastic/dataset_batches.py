@@ -1,0 +1,90 @@
+"""A registered dataset as an endless iterator, whose batches are the same on any number of ranks."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from distroml.errors import DistroMLError, InvalidDataset
+from distroml.runtime.data.order import Schedule
+from distroml.runtime.datasets.reading import collating
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.reading.feed import Feed
+from distroml.runtime.training.batches.collated import Collate
+
+
+class _Interrupted(Exception):
+    """The step that waits for data does not count any more."""
+
+
+class DatasetBatches:
+    """What ``Run.batches`` returns for a ``distroml.dataset``. Its whole state is how many batches were taken.
+
+    Args:
+        place: the present rank and world size.
+        is_interrupted: whether a failure has cut the present step short.
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset,
+        schedule: Schedule,
+        place: Callable[[], tuple[int, int]],
+        is_interrupted: Callable[[], bool],
+        *,
+        seed: int,
+        collate: Collate | None,
+    ) -> None:
+        if schedule.batches_per_epoch == 0:
+            raise InvalidDataset(
+                f"{dataset!r} has fewer samples than batch_size ({schedule.batch_size}), and drop_last leaves them out."
+            )
+        self._schedule, self._place, self._is_interrupted = schedule, place, is_interrupted
+        self._collate = collate or collating.collate
+        self._feed = Feed(dataset, schedule, seed)
+        weakref.finalize(self, self._feed.close)
+        self._names = " + ".join(one.name for one in dataset.members)
+        self._order = f"{dataset.digest}/{schedule.batch_size}/{schedule.drop_last}/{seed}"
+        self._taken = 0
+        self._samples: list[Any] = []
+        self.batches_per_epoch = schedule.batches_per_epoch
+        self.weight = 1.0
+        """The factor for this rank's mean loss of the last batch that makes the mean of all ranks that of the whole batch.
+        It is 1 where they have equal shares, and 0 where there was no sample for this rank, which then got some of
+        another's."""
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the last batch that the ranks have taken."""
+        return self._schedule.cursor(max(0, self._taken - 1)).epoch
+
+    def __iter__(self) -> DatasetBatches:
+        return self
+
+    def __next__(self) -> Any:
+        rank, world_size = self._place()
+        first, last = self._schedule.span(self._schedule.cursor(self._taken))
+        try:
+            (share,) = self._feed.take(self._taken, [rank], world_size, self._check)
+        except _Interrupted:
+            # The body of the loop must run to its end, and is undone then: any batch will do.
+            return self._collate(self._samples)
+        self._taken, self._samples = self._taken + 1, share.samples
+        self.weight = 0.0 if share.is_stand_in else len(share.samples) * world_size / (last - first)
+        return self._collate(share.samples)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"taken": self._taken, "order": self._order, "datasets": self._names}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if state.get("order") != self._order:
+            raise DistroMLError(
+                f"The saved state has read {state.get('datasets', 'another loader')}, and the script now reads {self._names} "
+                "with other contents, batch_size, drop_last or seed. Use those of before, or remove the saved state."
+            )
+        self._taken = state["taken"]
+
+    def _check(self) -> None:
+        if self._samples and self._is_interrupted():
+            raise _Interrupted

@@ -1,0 +1,156 @@
+"""Batches of registered datasets: in lanes, so that each logical shard keeps to its own files, and read ahead."""
+
+from __future__ import annotations
+
+import hashlib
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from distroml.errors import InvalidDataset
+from distroml.reports import DataCursor
+from distroml.runtime.checkpoint.data_position import (
+    MAX_PLACED_SHARDS,
+    MAX_PLACES,
+    DataPosition,
+    DatasetRead,
+    NextSample,
+)
+from distroml.runtime.datasets.reading import collating
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.reading.feed import Feed
+from distroml.runtime.training.batches.collated import Collate, difference, join
+from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks, schedule_of
+from distroml.runtime.training.batches.ledger import digest_ids
+from distroml.runtime.training.batches.pairs import Pair, stacked
+from distroml.runtime.training.batches.sample_order import Indices
+from distroml.runtime.training.state.seeding import seed_all
+
+ORDER_VALUE, NAMES_VALUE = "order", "datasets"
+"""Keys of ``RegisteredBatches.values``."""
+
+
+@dataclass(frozen=True)
+class Registered:
+    """A registered dataset, and how its samples become the batches of a job.
+
+    Args:
+        pair: makes (inputs, targets) of a sample that has fields; None: it keeps them.
+        collate: the adapter's own; None: the usual one.
+        draws: whether ``pair`` uses the global generators.
+    """
+
+    dataset: Dataset
+    pair: Callable[[Mapping[str, Any]], Pair] | None = None
+    collate: Collate | None = None
+    draws: bool = False
+
+    def __len__(self) -> int:
+        return len(self.dataset)
+
+    def batch(self, indices: Indices) -> Any:
+        return self.joined(self.dataset.__getitems__(indices))
+
+    def joined(self, samples: list[Any]) -> Any:
+        # A transform may have made pairs already.
+        if self.pair is None or not isinstance(samples[0], Mapping):
+            return join(samples, self.collate or collating.collate)
+        pairs = [self.pair(sample) for sample in samples]
+        if self.collate is not None:
+            return join(pairs, self.collate)
+        try:
+            return stacked(pairs)
+        except ValueError:
+            raise InvalidDataset(
+                f"Samples could not be joined into a batch: {difference(pairs)}. dataset_options.side scales images; "
+                "dataset_options.transform, or collate(self, samples) of an adapter, can pad."
+            ) from None
+
+
+class RegisteredBatches(BatchSource):
+    """Lives as long as its process, so what it has read ahead serves the next generation too.
+
+    Args:
+        steps: of the run; None: ``epochs`` decide. Nothing is fetched for later ones.
+        least_samples: what the model needs at a time (``batch_norm``).
+    """
+
+    has_ids = True
+
+    def __init__(
+        self,
+        data: Registered,
+        batch_size: int,
+        seed: int,
+        *,
+        steps: int | None = None,
+        epochs: int = 1,
+        drop_last: bool = False,
+        least_samples: int = 1,
+    ) -> None:
+        self._data, self._seed = data, seed
+        self._schedule = schedule = schedule_of(len(data), batch_size, drop_last, least_samples)
+        self.batches_per_epoch: int = schedule.batches_per_epoch
+        self._feed = Feed(
+            data.dataset, schedule, seed, end_step=steps or epochs * self.batches_per_epoch
+        )
+        weakref.finalize(self, self._feed.close)
+        members = data.dataset.members
+        order = [data.dataset.digest, [one.chosen_lanes for one in members], schedule, seed]
+        self.digest = hashlib.sha256(msgspec.json.encode(order)).hexdigest()
+        names = " + ".join(f"{one.name} ({one.chosen_lanes.count} lanes)" for one in members)
+        self._values = {
+            ORDER_VALUE: self.digest,
+            NAMES_VALUE: f"{names} in batches of {batch_size} with seed {seed}",
+        }
+
+    def cursor(self, step: int) -> DataCursor:
+        return self._schedule.cursor(step)
+
+    def values(self) -> dict[str, Any]:
+        """The step says where to go on; these say in which order."""
+        return self._values
+
+    def at(self, step: int, ranks: Ranks) -> list[LocalBatch]:
+        cursor, shards, data = self.cursor(step), ranks.shards, self._data
+        first, last = self._schedule.span(cursor)
+        shares = self._feed.take(step, shards.mine, shards.count)
+        parts = []
+        for shard, share in zip(shards.mine, shares, strict=True):
+            if data.draws or data.collate is not None:
+                seed_all(self._seed, "samples", step, shard)
+            parts.append(
+                LocalBatch(
+                    batch=data.joined(share.samples),
+                    samples=0 if share.is_stand_in else len(share.samples),
+                    batch_samples=last - first,
+                    epoch=cursor.epoch,
+                    ends_epoch=cursor.batch == self.batches_per_epoch - 1,
+                    ids_digest=digest_ids(b"" if share.is_stand_in else share.ids.tobytes()),
+                )
+            )
+        return parts
+
+    def position(self, step: int, shards: int) -> DataPosition:
+        drawn = self._feed.drawn(step)
+        places = self._feed.places(step, shards, range(min(shards, MAX_PLACED_SHARDS)))
+        return DataPosition(
+            datasets=[
+                DatasetRead(
+                    dataset=member.name,
+                    digest=member.index.digest,
+                    samples=member.index.extent.samples,
+                    weight=member.weight,
+                    lanes=member.chosen_lanes.count,
+                    samples_consumed=consumed,
+                )
+                for member, consumed in zip(self._data.dataset.members, drawn, strict=True)
+            ],
+            samples_consumed=sum(drawn),
+            batches_per_epoch=self.batches_per_epoch,
+            shards=shards,
+            places=[NextSample(**msgspec.structs.asdict(one)) for one in places[:MAX_PLACES]],
+        )
