@@ -93,9 +93,10 @@ def plain_document(body: bytes) -> Any:
 def _wrong_option(document: Any, parent: str) -> str:
     """The dotted path of the option that msgspec does not name; that of its parent if none is
     found."""
-    options = document.get(parent) if isinstance(document, dict) else None
+    options = _at(document, parent)
+    fitting = (int, float) if parent == "dataset.mix" else (str, int, float, bool)
     for name, value in options.items() if isinstance(options, dict) else ():
-        if not isinstance(value, str | int | float) or len(str(value)) > MAX_OPTION_CHARACTERS:
+        if type(value) not in fitting or len(str(value)) > MAX_OPTION_CHARACTERS:
             return f"{parent}.{name}"[:MAX_SHOWN]
     return parent
 
@@ -104,7 +105,12 @@ def _given(document: Any, field: str | None) -> str | int | float | None:
     """A short plain value at a dotted path; None where there is none, and where it may hold a credential."""
     if field is None or field == "checkpointing.store" or field.startswith("tracking"):
         return None
+    value = _at(document, field)
+    short = isinstance(value, str | int | float) and len(str(value)) <= MAX_SHOWN
+    return value if short else None
+
+
+def _at(document: Any, field: str) -> Any:
     for name in field.split("."):
         document = document.get(name) if isinstance(document, dict) else None
-    short = isinstance(document, str | int | float) and len(str(document)) <= MAX_SHOWN
-    return document if short else None
+    return document

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion, PinnedDataset, resolve
 from distroml.errors import InvalidSpec, NotFound
+from distroml.http.services import ObservedNode
+from distroml.model import NodeStatus
+from distroml.runtime.chunks import budget
 from distroml.runtime.data.sizing import lanes_for
 from distroml.spec import JobSpec
 from distroml.spec_datasets import Mix, held_out_of, registered_in
@@ -36,6 +41,22 @@ def pins_for(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:
     if found and (held_out := held_out_of(spec)):
         _version(state, spec, held_out, (), "dataset_options.evaluate_on")
     return tuple(found[key] for key in sorted(found))
+
+
+def check_caches(
+    state: ClusterState,
+    observed: Mapping[str, ObservedNode],
+    spec: JobSpec,
+    pinned: tuple[PinnedDataset, ...],
+) -> None:
+    """Raises InvalidSpec where the nodes' caches cannot hold what the job would have in play."""
+    rooms = {
+        name: budget.Room(slots=node.slots, cache_bytes=observed[name].report.data_cache_bytes)
+        for name, node in state.nodes.items()
+        if name in observed and node.slots and node.status is NodeStatus.ALIVE and not node.drained
+    }
+    if pinned and (why := budget.refusal(pinned, spec, rooms)):
+        raise InvalidSpec(why, field="dataset")
 
 
 def _inherited(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:

@@ -184,6 +184,8 @@ class Composition:
         self.datasets = NodeDatasets(
             config,
             blobs=self.blobs,
+            links=self.links,
+            sandboxes=isolation.sandboxes,
             state=lambda: self.replica.state,
             current=lambda: self.registration.done,
             leader=lambda: self.raft.leader,
@@ -227,6 +229,7 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.comparison.newest,
                 reach=self.doors.reach,
+                data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
                     config.name, self.replica.state, self.observations.report
                 ),

@@ -11,8 +11,11 @@ from distroml.consensus.state import ClusterState
 from distroml.dataset_tasks import Order
 from distroml.model import Job
 from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.chunks.service import ChunkService, ChunkSettings
+from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.registry.finishing import Finisher, finisher_of
 from distroml.runtime.registry.indexes import Indexes, can_read_indexes
+from distroml.runtime.replicas.exchange import Links
 
 if TYPE_CHECKING:
     from distroml.runtime.registry import results
@@ -31,6 +34,8 @@ class NodeDatasets:
         config: NodeConfig,
         *,
         blobs: Blobs,
+        links: Links,
+        sandboxes: Sandboxes | None,
         state: Callable[[], ClusterState],
         current: Callable[[], bool],
         leader: Callable[[], str | None],
@@ -39,6 +44,22 @@ class NodeDatasets:
         self._blobs = blobs
         indexes, is_able = Indexes(blobs), can_read_indexes()
         self.index, self.encoded = indexes.index, indexes.encoded
+        settings = ChunkSettings(
+            node=config.name,
+            data_dir=config.data_dir,
+            cache_dir=config.data_cache_dir,
+            budget_bytes=config.data_cache_bytes,
+            stores=config.stores,
+        )
+        self.chunks = ChunkService(
+            settings,
+            links=links,
+            state=state,
+            current=current,
+            indexes=indexes,
+            sandboxes=sandboxes,
+        )
+        self.supply = self.chunks.supply
         self.finisher = Finisher(
             state=state,
             acts=lambda: (

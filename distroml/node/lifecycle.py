@@ -92,6 +92,9 @@ class Node(Composition):
         stack.push_async_callback(self.copies.stop)
         self.blobs.start()
         stack.push_async_callback(self.blobs.stop)
+        with directory_errors(self.config):
+            self.datasets.chunks.start()
+        stack.push_async_callback(self.datasets.chunks.stop)
         with address_errors("http", self.config.http):
             await self.http.start(self.config.http.host, self.config.http.port)
         stack.push_async_callback(self.http.stop)

@@ -41,6 +41,7 @@ from tests.builders import (
     submit,
 )
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
+from tests.consensus.dataset_commands import DATASET_COMMANDS
 from tests.consensus.test_folders import commit_folder
 from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.test_projects import PROJECT_COMMANDS
@@ -883,6 +884,7 @@ COMMANDS = st.one_of(
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
     TRACKING_COMMANDS,
+    DATASET_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
         lambda j, lenient: c.CancelJob(job_id=j, reason="r", if_active=lenient), _JOB, st.booleans()

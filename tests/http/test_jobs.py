@@ -291,6 +291,8 @@ async def test_job_shape_while_running_and_after(api: Api) -> None:
             "timing": None,
             "worker_pid": 1000 + rank,
             "standby": None,
+            "data_waiting_s": 0.0,
+            "data_problem": "",
         }
         for rank in (0, 1)
     ]

@@ -157,12 +157,6 @@ def _committed(
     state: ClusterState, context: Context, task: DatasetTask, indexed: c.Indexed
 ) -> ClusterState:
     order, shelf = task.order, state.datasets.get(task.project, Shelf())
-    if order.total_samples not in (None, indexed.extent.samples):
-        reason = (
-            f"total_samples says {order.total_samples:,}, and the files have {indexed.extent.samples:,} samples. Check the "
-            "place and the options, or leave total_samples out."
-        )
-        return _ended(state, context, task, TaskStatus.FAILED, reason)
     new = DatasetVersion(
         project=order.project,
         name=order.name,
@@ -176,8 +170,9 @@ def _committed(
     )
     versions = shelf.versions.get(order.name, ())
     if same := next((one for one in versions if _content(one) == _content(new)), None):
-        # Its index may have been lost, and another release of zstd packs the same one into other bytes.
-        new, reason = replace(same, index=new.index), _unchanged(same, versions[-1])
+        # Its index may have been lost, and the new one has the same contents in other bytes where its warnings differ.
+        new = replace(same, index=new.index, skipped=new.skipped)
+        reason = _unchanged(same, versions[-1])
         versions = tuple(new if one is same else one for one in versions)
     elif problem := _fullness(state, order.project):
         return _ended(state, context, task, TaskStatus.FAILED, problem)

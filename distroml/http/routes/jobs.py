@@ -36,7 +36,7 @@ from distroml.http import limits
 from distroml.http.auth.references import check_store, sender_of, with_origin
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
-from distroml.http.pinning import pins_for
+from distroml.http.pinning import check_caches, pins_for
 from distroml.http.routes.webhooks import check_receiver
 from distroml.http.server.connections import JsonResponse
 from distroml.http.server.observing import REQUEST_SPAN
@@ -153,6 +153,7 @@ async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec
     await services.read_barrier(call.settings.write_timeout_s)
     try:
         pinned = pins_for(services.state(), spec)
+        check_caches(services.state(), services.observed(), spec, pinned)
     except InvalidSpec as error:
         return (), error
     return tuple(one.pin for one in pinned), None

@@ -61,6 +61,7 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
 
     fields: list[FieldView]
     findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
+    warnings: Annotated[tuple[str, ...], Meta(description="what its registration had to tell")]
     lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
 
 
@@ -101,6 +102,7 @@ def dataset_details(version: DatasetVersion, summary: Summary) -> DatasetDetails
     return DatasetDetails(
         fields=[FieldView(one.name, one.type) for one in summary.fields],
         findings=[FindingView(one.file, one.line, one.reason) for one in summary.findings],
+        warnings=summary.warnings,
         lanes=lanes_for(version.extent, shuffle=version.shuffle),
         **asdict(dataset_view(version)),
     )

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.http.access.rules import MARKER
 from tests.http.access.tenants import Tenants
 from tests.http.node import Api
 from tests.runtime.blobs.world import BlobWorld
@@ -11,4 +12,6 @@ from tests.runtime.blobs.world import BlobWorld
 
 @pytest.fixture
 async def tenants(api: Api, world: BlobWorld, tmp_path: Path) -> Tenants:
-    return Tenants(api, world, tmp_path)
+    tenants = Tenants(api, world, tmp_path)
+    await tenants.plant_dataset(world, tmp_path / MARKER)
+    return tenants

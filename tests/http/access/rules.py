@@ -70,6 +70,16 @@ offerCode                  401      200  403    200   200  200
 listFiles                  401      404  200    200   200  200
 getFile                    401      404  200    200   200  200
 
+listDatasets               401      200  200    200   200  200
+getDataset                 401      404  200    200   200  200
+getDatasetIndex            401      404  200    200   200  200
+getDatasetPlacement        401      404  200    200   200  200
+getDatasetTask             401      404  200    200   200  200
+registerDataset            401      404  403    202   202  202
+verifyDataset              401      404  403    202   202  202
+prepareDataset             401      404  403    202   202  202
+removeDataset              401      404  403    204   204  204
+
 listWebhooks               401      200  200    200   200  200
 listDeliveries             401      200  200    200   200  200
 addWebhook                 401      404  403    201   201  201
@@ -144,6 +154,9 @@ MARKER = "confidential"
 CODE = {"train.py": f"print('{MARKER}')\n".encode(), f"{MARKER}.txt": MARKER.encode()}
 CODE_NAME = trees.name_of(trees.encode(tree_with(CODE)))
 _VISION = {"project": "vision"}
+STORE = "file:///data"
+TASK = "job-of-a-task"
+_DATASET = Sample(query=_VISION, path={"name": "wiki"})
 _WORKER = {"rank": 0, "session": "s"}
 
 SAMPLES = {
@@ -156,6 +169,16 @@ SAMPLES = {
     "importCheckpoints": Sample({"store": "local", **_VISION}),
     "offerCode": Sample(tree_with({"guess.py": CODE["train.py"]})),
     "uploadCode": Sample(path={"name": CODE_NAME}),
+    "getDataset": _DATASET,
+    "getDatasetIndex": _DATASET,
+    "getDatasetPlacement": _DATASET,
+    "getDatasetTask": Sample(path={"job_id": TASK}),
+    "registerDataset": Sample({"name": "fresh", "url": f"{STORE}/fresh", **_VISION}),
+    "verifyDataset": _DATASET,
+    "prepareDataset": Sample(
+        {"as": "clean", "transform": "a:b", "to": f"{STORE}/clean"}, _VISION, _DATASET.path
+    ),
+    "removeDataset": _DATASET,
     "addWebhook": Sample({"url": "https://hooks.example/", "job_id": JOB}),
     "getWebhookSecret": Sample(_VISION),
     "allowDestinations": Sample({"add": ["other.example"]}),

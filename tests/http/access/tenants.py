@@ -19,10 +19,11 @@ from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.spec import JobSpec
 from distroml.webhooks import Webhook, webhook_id_at
 from distroml.worker_groups import ExternalWorker
-from tests.http.access.rules import CODE, MARKER, SAMPLES, Sample
+from tests.http.access.rules import CODE, MARKER, SAMPLES, STORE, TASK, Sample
 from tests.http.archive import ArchiveOfState
 from tests.http.auth.tokens import id_of, make_token
 from tests.http.callers import add_project, headers_of
+from tests.http.datasets import plant
 from tests.http.node import WAIT_S, Api, Reply, log_line, metric
 from tests.runtime.blobs.world import BlobWorld
 from tests.runtime.checkpoint.shards import JOB, RUN, committed
@@ -46,7 +47,7 @@ class Tenants:
             "root": headers_of(node, everywhere=Role.ADMIN),
         }
         self._before = node.state()
-        add_project(node, "vision")
+        add_project(node, "vision", stores=(STORE,))
         self.headers |= {role.value: headers_of(node, vision=role) for role in Role}
         self.path = {
             "project": "vision",
@@ -79,6 +80,12 @@ class Tenants:
         """What the last request made of the state."""
         self.node.replica.state = state
         return Reply(response.status, response.headers, body)
+
+    async def plant_dataset(self, world: BlobWorld, directory: Path) -> None:
+        """With the marker in a file's name, in a field's and in a sample."""
+        directory.mkdir()
+        (directory / f"{MARKER}.jsonl").write_text(f'{{"{MARKER}": "{MARKER}"}}\n')
+        await plant(self.node, world.blobs["a"], directory, job_id=TASK, project="vision")
 
     def forget_vision(self) -> None:
         """As if it had never been there."""
