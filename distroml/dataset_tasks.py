@@ -185,11 +185,6 @@ def _below(source: DatasetVersion, path: str) -> str:
 
 
 def _check(how: Preparation) -> None:
-    if how.tokenizer is None and how.transform is None:
-        raise InvalidSpec(
-            "There is nothing to prepare: name a tokenizer, a transform, or both.",
-            field="tokenizer",
-        )
     if how.tokenizer is None:
         for name in ("context", "field", "eos"):
             if getattr(how, name) is not None:

@@ -221,7 +221,7 @@ def prepare(
     project: Project = None,
     ctx: Ctx,
 ) -> int:
-    """Make another dataset of one: tokenized and packed, filtered, or split.
+    """Make another dataset of one: tokenized and packed, filtered, split, or just as plain JSON Lines.
 
     Args:
         name: of the new dataset.

@@ -31,7 +31,8 @@ _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
-  1    a job that was followed is FAILED, CANCELLED or STOPPED
+  1    a job that was followed is FAILED, CANCELLED or STOPPED,
+       or the work on a dataset has failed
   2    wrong usage, or an invalid job specification
   3    no such job, project or the like
   4    the job's state does not allow it

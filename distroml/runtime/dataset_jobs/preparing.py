@@ -118,9 +118,7 @@ def _taken(
             taken = [packer.taken(one) for one in expand(sample, number)]
         except Unfit as error:
             file, place = index.place_of(number)
-            raise InvalidDataset(
-                f"Sample #{number} (in {file}, after {place} others) {error}."
-            ) from None
+            raise InvalidDataset(f"Sample #{number} ({file}, sample {place}) {error}.") from None
         tally[READ] += 1
         tally[DROPPED] += not taken
         yield from taken

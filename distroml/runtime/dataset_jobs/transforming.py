@@ -62,6 +62,7 @@ def _load(name: str, code: Path) -> Callable[..., Any]:
     sys.path.insert(0, str(code))
     try:
         function = pkgutil.resolve_name(name)
+        function = function() if isinstance(function, type) else function
     except _MAY_PASS:
         raise
     except Exception as error:
@@ -70,7 +71,7 @@ def _load(name: str, code: Path) -> Callable[..., Any]:
             f"The transform {name} cannot be loaded: {type(error).__name__}: {error}. Its module must be in the "
             "directory that goes along (--code), and what that imports must be installed on all nodes."
         ) from None
-    if isinstance(function, type) or not callable(function):
+    if not callable(function):
         raise InvalidDataset(
             f"The transform {name} is not a function; name one that takes a sample."
         )

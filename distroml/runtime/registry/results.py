@@ -98,7 +98,7 @@ def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
     index = _merged(plan, lots)
     summary, notes = index.summary, []
     if summary.skipped:
-        notes.append(f"Left out: {counted(summary.skipped, 'broken sample')}, such as")
+        notes.append(f"Left out ({counted(summary.skipped, 'broken sample')}):")
         for one in summary.findings[:MAX_FINDINGS]:
             notes.append(f"  {one.file}{f', line {one.line}' if one.line else ''}: {one.reason}")
     return index, [*notes, *summary.warnings]
