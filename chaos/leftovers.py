@@ -15,8 +15,8 @@ from pathlib import Path
 from chaos import network, storage
 from chaos.processes import marked, owner_lives
 from chaos.records import Leftover
-from distroml.runtime.agent.worker_server import socket_path
 from distroml.runtime.control.protocol import forkserver_name
+from distroml.runtime.control.sockets import data_path, socket_path
 
 KILL_TIMEOUT_S = 5.0
 POLL_S = 0.02
@@ -79,7 +79,8 @@ def look(
 
 def _momentary(data_dir: Path) -> list[Path]:
     """Halves of files, and sockets; those of a long path are not in the directory."""
-    sockets = {socket_path(data_dir, name) for name in ("agent", forkserver_name())}
+    agent = socket_path(data_dir)
+    sockets = {agent, data_path(agent), socket_path(data_dir, forkserver_name())}
     found = {path for path in data_dir.rglob("*") if path.suffix in _MOMENTARY}
     return sorted(found | {path for path in sockets if path.exists()})
 
