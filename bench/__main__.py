@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import importlib
 import os
+import shutil
 import signal
 import sys
 import tempfile
@@ -34,6 +35,7 @@ BENCHMARKS = {
     "strategies": "memory, bytes, processor time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
+    "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "elections": "leader changes that nobody needed while a job trains on all slots",
@@ -41,7 +43,7 @@ BENCHMARKS = {
 """Name of the module -> one line on what it measures."""
 
 
-OPTIONS = ("load", "minutes")
+OPTIONS = ("load", "minutes", "peers")
 """Options of single benchmarks; a module names those that it takes in its own ``OPTIONS``."""
 MAX_MINUTES = 24 * 60
 RESULTS = Path("bench-results")
@@ -93,7 +95,7 @@ def listing() -> str:
 
 def _module(name: str) -> ModuleType:
     # A file http.py would hide the standard library's from the scripts that are run from this folder.
-    elsewhere = {"http": "http_reads", "strategies": "strategies.parts"}
+    elsewhere = {"data": "data.parts", "http": "http_reads", "strategies": "strategies.parts"}
     return importlib.import_module(f"bench.{elsewhere.get(name, name)}")
 
 
@@ -104,6 +106,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--only", default="", metavar="PART,...", help="some parts of it")
     parser.add_argument("--load", action="store_true", default=None, help="failover: all cores are busy")  # fmt: skip
     parser.add_argument("--minutes", type=_minutes, metavar="N", help="elections: how long to watch")  # fmt: skip
+    parser.add_argument("--peers", type=_python, metavar="PYTHON", help="data: the interpreter that has the peers (default: this one)")  # fmt: skip
     parser.add_argument("--json", type=Path, metavar="FILE", help=f"where the rows go (default: {RESULTS}/NAME.json)")  # fmt: skip
     return parser
 
@@ -113,6 +116,14 @@ def _minutes(text: str) -> float:
     if not 0 < minutes <= MAX_MINUTES:
         raise argparse.ArgumentTypeError(f"{text} is not above 0 and at most {MAX_MINUTES}")
     return minutes
+
+
+def _python(text: str) -> str:
+    if (found := shutil.which(text)) is None:
+        raise argparse.ArgumentTypeError(
+            f"{text} is no program; name a Python, such as peers/bin/python"
+        )
+    return os.path.abspath(found)  # not resolved: that would leave its environment
 
 
 async def _measure(

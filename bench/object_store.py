@@ -132,6 +132,15 @@ class Uploads:
 @asynccontextmanager
 async def uploads(place: Path, size_bytes: int) -> AsyncIterator[Uploads]:
     """Both players and a server of their own."""
+    async with moto(place) as endpoint:
+        made = Uploads(endpoint, place, size_bytes)
+        await made.make_bucket()
+        yield made
+
+
+@asynccontextmanager
+async def moto(place: Path) -> AsyncIterator[str]:
+    """The URL of an S3 server in a process of its own, whose log is in ``place``."""
     with _free_port() as port:
         pass
     with (place / "moto.log").open("wb") as log:
@@ -140,9 +149,7 @@ async def uploads(place: Path, size_bytes: int) -> AsyncIterator[Uploads]:
         )  # fmt: skip
         try:
             await _until_it_listens(server, port)
-            made = Uploads(f"http://127.0.0.1:{port}", place, size_bytes)
-            await made.make_bucket()
-            yield made
+            yield f"http://127.0.0.1:{port}"
         finally:
             with contextlib.suppress(ProcessLookupError):
                 server.kill()

@@ -1,0 +1,205 @@
+"""An epoch from the disk and the first batch from S3, each side in turn in a new process."""
+
+from __future__ import annotations
+
+import shutil
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+from bench.data.bucket import Bucket, bucket_at
+from bench.data.loaders import BATCH, OURS, PEERS
+from bench.data.probe import Reading
+from bench.data.sides import Sides
+from bench.data.workload import Scale, register
+from bench.live_job import until_warm
+from bench.parts import Bench
+from bench.strategies.workload import in_turn
+from bench.table import Aim, Row, compare, median
+from distroml.client import AsyncClient
+from distroml.local_cluster import LocalCluster
+
+AS_WELL = 0.5
+"""A peer mixes as well if its batches have at least this share of the groups that ours have."""
+SPEED_AIM, START_AIM = Aim("ratio", ">=", 0.9), Aim("ratio", ">=", 2)
+START_PEER = "litdata"
+FROM_S3 = "jsonl from S3, in a job"
+HOW_TO_GET = "docs/benchmarks.md says how to install the peers, and --peers names their Python"
+
+Taken = Mapping[str, Sequence[Reading]]
+Turn = Callable[[], Awaitable[Reading]]
+
+
+class Stage:
+    """A node and a bucket, and the turns that sides take there.
+
+    Args:
+        samples: of an epoch; None where only the first batch is read.
+    """
+
+    def __init__(
+        self,
+        sides: Sides,
+        bucket: Bucket,
+        cluster: LocalCluster,
+        client: AsyncClient,
+        samples: int | None,
+    ) -> None:
+        self._sides, self._bucket, self._samples = sides, bucket, samples
+        self._cluster, self._client = cluster, client
+        self._registered: dict[str, str] = {}
+
+    async def ours(self, side: str, *, from_bucket: bool, in_job: bool) -> Turn:
+        """Registers its files."""
+        place = await self._place(OURS[side].files, from_bucket)
+        if place not in self._registered:
+            name = f"{side}-{len(self._registered)}"
+            self._registered[place] = await register(self._client, name, place)
+        (node,) = self._cluster.nodes.values()
+        order = self._order(side, self._registered[place], from_bucket, node.pid)
+
+        async def turn() -> Reading:
+            if not in_job:
+                environ = self._cluster.client_environ
+                return Reading(*await self._sides.of_ours(environ, "read", **order))
+            shutil.rmtree(self._cluster.directory / "cache", ignore_errors=True)
+            return Reading(*await self._sides.in_job(self._client, "read", **order))
+
+        return turn
+
+    async def peers(self, wanted: Iterable[str], *, from_bucket: bool) -> dict[str, Turn]:
+        """Converts their files."""
+
+        async def turn(side: str, place: str) -> Reading:
+            order = self._order(side, place, from_bucket, None)
+            return Reading(*await self._sides.of_peer("read", **order))
+
+        return {
+            side: partial(turn, side, await self._place(PEERS[side].files, from_bucket))
+            for side in wanted
+        }
+
+    async def versions(self) -> dict[str, str]:
+        """Of the peers that are there."""
+        found: dict[str, str] = await self._sides.of_peer("versions")
+        return found
+
+    async def _place(self, kind: str, from_bucket: bool) -> str:
+        directory = await self._sides.files_of(kind)
+        return await self._bucket.holding(directory) if from_bucket else str(directory)
+
+    def _order(
+        self, side: str, place: str, from_bucket: bool, node: int | None
+    ) -> dict[str, object]:
+        return {
+            "side": side,
+            "place": place,
+            "cache": str(self._sides.scratch / "cache"),
+            "from_bucket": from_bucket,
+            "samples": self._samples,
+            "node": node,
+        }
+
+
+@asynccontextmanager
+async def _stage(bench: Bench[Scale], samples: int | None) -> AsyncIterator[Stage]:
+    async with bucket_at(bench.directory) as bucket:
+        sides, directory = Sides(bench, bucket.endpoint), bench.directory / "ours"
+        flags = ["--data-cache-dir", str(directory / "cache")]
+        cluster = LocalCluster(directory, nodes=1, slots=1, arguments=flags, environ=sides.environ)
+        async with cluster, cluster.client() as client:
+            await until_warm(cluster)
+            yield Stage(sides, bucket, cluster, client, samples)
+
+
+async def epoch(bench: Bench[Scale]) -> list[Row]:
+    """All read from the page cache. Besides, ours and litdata read from S3, with empty caches."""
+    corpus = bench.scale.corpus
+    async with _stage(bench, corpus.samples) as stage:
+        versions = await stage.versions()
+        turns = {side: await stage.ours(side, from_bucket=False, in_job=False) for side in OURS}
+        turns |= await stage.peers(versions, from_bucket=False)
+        turns[FROM_S3] = await stage.ours("jsonl", from_bucket=True, in_job=True)
+        remote = await stage.peers(versions.keys() & {START_PEER}, from_bucket=True)
+        turns |= {f"{side} from S3": turn for side, turn in remote.items()}
+        taken = await _in_turns(bench, turns)
+    return epoch_rows(taken, f"{corpus}, batches of {BATCH}; {_about(versions, PEERS)}")
+
+
+def epoch_rows(taken: Taken, note: str) -> list[Row]:
+    """Each of our formats beside the fastest peer that mixes as well, then JSON Lines beside each peer."""
+    rates = {side: [one.samples / one.cpu_s for one in runs] for side, runs in taken.items()}
+    groups = {side: median([one.groups_per_batch for one in runs]) for side, runs in taken.items()}
+    peers = [side for side in PEERS if side in taken]
+
+    def row(what: str, side: str, peer: str | None, aim: Aim | None = None, note: str = "") -> Row:
+        return compare(
+            f"{what}: {side} ({groups[side]:.0f} groups)",
+            "1/s",
+            "higher",
+            ours=rates[side],
+            peer_name=f"{peer} ({groups[peer]:.0f} groups)" if peer in taken else "not measured",
+            peer=rates.get(peer or "", []),
+            aim=aim,
+            note=note,
+        )
+
+    rows = []
+    for side in OURS:
+        as_well = [peer for peer in peers if groups[peer] >= AS_WELL * groups[side]]
+        fastest = max(as_well, key=lambda peer: median(rates[peer]), default=None)
+        rows.append(
+            row("samples per processor second", side, fastest, SPEED_AIM, "" if rows else note)
+        )
+    rows += [row("beside each peer", "jsonl", peer) for peer in peers]
+    return [*rows, row("with the node", FROM_S3, f"{START_PEER} from S3")]
+
+
+async def first_batch(bench: Bench[Scale]) -> list[Row]:
+    """With empty caches."""
+    wanted = [side for side, loader in PEERS.items() if loader.bucket_modules]
+    async with _stage(bench, None) as stage:
+        versions = await stage.versions()
+        ours = {
+            f"{side}, {where}": await stage.ours(side, from_bucket=True, in_job=in_job)
+            for where, in_job in (("plain loop", False), ("in a job", True))
+            for side in OURS
+        }
+        peers = await stage.peers(filter(versions.__contains__, wanted), from_bucket=True)
+        taken = await _in_turns(bench, ours | peers)
+
+    def row(what: str, side: str, peer: str, aim: Aim | None = None, note: str = "") -> Row:
+        return compare(
+            f"{what}: {side}",
+            "ms",
+            "lower",
+            ours=[one.wall_s * 1000 for one in taken[side]],
+            peer_name=peer if peer in peers else "not measured",
+            peer=[one.wall_s * 1000 for one in taken.get(peer, ())],
+            aim=aim,
+            note=note,
+        )
+
+    first, note = next(iter(ours)), _about(versions, wanted)
+    rows = [
+        row("first batch from S3", side, START_PEER, START_AIM, note if side == first else "")
+        for side in ours
+    ]
+    return rows + [row("beside each peer", first, peer) for peer in peers if peer != START_PEER]
+
+
+async def _in_turns(bench: Bench[Scale], turns: Mapping[str, Turn]) -> Taken:
+    taken: dict[str, list[Reading]] = defaultdict(list)
+    for number in range(bench.scale.rounds):
+        for side in in_turn(list(turns), number):
+            taken[side].append(one := await turns[side]())
+            bench.say(f"round {number + 1}, {side}: {one.wall_s:.2f} s, {one.cpu_s:.2f} s of processor time")  # fmt: skip
+    return taken
+
+
+def _about(versions: Mapping[str, str], wanted: Iterable[str]) -> str:
+    """Which libraries were measured, and which peers were not."""
+    libraries = sorted({f"{PEERS[side].modules[0]} {one}" for side, one in versions.items()})
+    missing = "; ".join(side for side in wanted if side not in versions)
+    return ", ".join(libraries) + (f". Not measured: {missing} ({HOW_TO_GET})" if missing else "")

@@ -1,0 +1,93 @@
+"""The benchmark of datasets measures what it says. No peer has to be installed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.data import computing, fetching, probe, reading, samples
+from bench.data.loaders import OURS
+from bench.data.probe import Reading
+from bench.data.samples import GROUP, TEXT_CHARACTERS, Corpus, groups_per_batch
+from bench.data.workload import Scale
+from bench.parts import Bench
+from distroml.local_cluster import LocalCluster
+from tests.warm.client import warm
+
+CORPUS = Corpus(files=4, samples_per_file=512)
+SCALE = Scale(corpus=CORPUS, rounds=1, chunk_bytes=2**15)
+
+
+@pytest.fixture
+def bench(tmp_path: Path) -> Bench[Scale]:
+    (tmp_path / "part").mkdir()
+    return Bench(scale=SCALE, directory=tmp_path / "part", say=print)
+
+
+@pytest.mark.parametrize("side", [*OURS, "DataLoader"])
+def test_a_side_reads_each_sample_once_and_mixes_them(side: str, tmp_path: Path) -> None:
+    samples.write(CORPUS, side if side in OURS else "jsonl", tmp_path / "files")
+    found = probe.read(
+        side, str(tmp_path / "files"), "", from_bucket=False, samples=CORPUS.samples, node=None
+    )
+    assert (found.samples, found.groups_per_batch) == (CORPUS.samples, CORPUS.samples / GROUP)
+
+
+@pytest.mark.parametrize(
+    ("batches", "texts"),
+    [([[0, 1], [1, 3]], 4), ([[0, 1], [2]], 3), ([[0, 1], [2, 3]], 3), ([], 0)],
+    ids=["twice", "lost", "without its text", "nothing"],
+)
+def test_a_side_that_gives_other_samples_is_not_measured(
+    batches: list[list[int]], texts: int
+) -> None:
+    with pytest.raises(ValueError, match="a peer gave"):
+        probe.check("a peer", batches, texts * TEXT_CHARACTERS, samples=4)
+
+
+def test_samples_in_a_row_are_one_group() -> None:
+    assert groups_per_batch([[0, 1, GROUP - 1], [0, GROUP, 5 * GROUP]]) == 2
+
+
+def test_ours_is_held_against_the_fastest_peer_that_mixes_as_well() -> None:
+    def run(per_s: float, groups: float) -> list[Reading]:
+        return [Reading(wall_s=9.0, cpu_s=1000 / per_s, samples=1000, groups_per_batch=groups)]
+
+    taken = dict.fromkeys([*OURS, reading.FROM_S3], run(100, 200)) | {
+        "tar": run(50, 4),
+        "litdata": run(500, 2),
+        "HF mapped Arrow": run(125, 100),
+        "DataLoader": run(80, 200),
+    }
+    jsonl, _, tar, *each, from_s3 = reading.epoch_rows(taken, "")
+    assert (jsonl.peer_name, jsonl.ratio, jsonl.aim_met) == (
+        "HF mapped Arrow (100 groups)",
+        0.8,
+        False,
+    )
+    assert tar.peer_name == "litdata (2 groups)"
+    assert [row.peer for row in each] == [500, 125, 80]
+    assert (from_s3.peer_name, from_s3.ratio) == ("not measured", None)
+
+
+async def test_a_lost_host_moves_only_what_it_had(bench: Bench[Scale]) -> None:
+    _, spread, files, shards = await computing.placement(bench)
+    assert (spread.ours, files.ours, shards.ours) == (1, 100, 1)
+    assert shards.peer is not None
+    assert shards.peer > computing.HOSTS / 2
+
+
+@pytest.mark.integration
+async def test_each_hosts_bytes_are_counted_by_epoch(
+    bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = warm(environ=fetching.ENVIRON)
+    monkeypatch.setattr(fetching, "ENVIRON", options.pop("environ"))
+    monkeypatch.setattr(
+        fetching, "LocalCluster", lambda at, **rest: LocalCluster(at, **rest, **options)
+    )
+    first, second, after_loss = await fetching.measure(bench)
+    assert 1 <= first.ours < 1.5
+    assert second.ours == 0
+    assert 0.5 < after_loss.ours < 1.5
