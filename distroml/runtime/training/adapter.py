@@ -1,7 +1,7 @@
 """``FrameworkAdapter``: the parts of a training run that a user may override.
 
-A user's class needs ``build_model`` and ``build_dataset``; everything else has a default. The worker creates
-the adapter, sets ``spec``, and calls, in this order::
+A user's class needs ``build_model``, and ``build_dataset`` unless the job names a registered dataset; everything else has a
+default. The worker creates the adapter, sets ``spec``, and calls, in this order::
 
     init_distributed(plan)                      once, before the ranks meet
     build_dataset(spec), build_holdout(spec)    or build_dataloader(spec, shard, shards); collate joins samples
@@ -73,7 +73,7 @@ class FrameworkAdapter:
 
         The runtime orders the samples and shards them over the ranks. Each rank reads the whole of
         an iterable and collates its own samples; if reading is slow, give a stream for each shard
-        in ``build_dataloader``.
+        in ``build_dataloader``. A ``distroml.dataset(...)`` is read as if the job had named it.
         """
         raise NotImplementedError(
             _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, rank, world)")
@@ -273,6 +273,11 @@ class FrameworkAdapter:
         if type(self).deserialize_state is not FrameworkAdapter.deserialize_state:
             return self.deserialize_state(blob)
         return at_rest.load(state, blob, self._carried)
+
+
+def overrides(kind: type[FrameworkAdapter], *methods: str) -> bool:
+    """Whether a class has its own of any of these."""
+    return any(getattr(kind, name) is not getattr(FrameworkAdapter, name) for name in methods)
 
 
 def _missing(adapter: FrameworkAdapter, *methods: str) -> str:

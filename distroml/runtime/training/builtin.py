@@ -12,14 +12,18 @@ from typing import Any
 from torch import nn
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.user_code import note_loaded
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter import FrameworkAdapter, overrides
 from distroml.runtime.training.batches import datasets
 from distroml.runtime.training.batches.indexed import Dataset
+from distroml.runtime.training.builtin_registered import read_by_built_in
 from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.job_data import pinned_dataset, transformed
 from distroml.runtime.training.models import CNN, MLP, Transformer
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec, option_value
+from distroml.spec_datasets import is_built_in
 
 _MODELS: dict[str, Callable[..., nn.Module]] = {
     "mlp": MLP,
@@ -57,7 +61,7 @@ class BuiltinAdapter(FrameworkAdapter):
     def build_dataset(self, spec: JobSpec) -> Dataset:
         return self._split(spec)[0]
 
-    def build_holdout(self, spec: JobSpec) -> Dataset:
+    def build_holdout(self, spec: JobSpec) -> Dataset | None:
         return self._split(spec)[1]
 
     def pipeline_layers(self, model: nn.Module) -> Sequence[nn.Module] | None:
@@ -74,7 +78,7 @@ class BuiltinAdapter(FrameworkAdapter):
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         metrics = super().evaluate(state, dist)
-        if self.spec.dataset == "text":
+        if metrics and self.spec.model == "transformer":
             metrics.pop("accuracy", None)
             metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 700.0))
         return metrics
@@ -84,18 +88,41 @@ class BuiltinAdapter(FrameworkAdapter):
             options = _options(spec, "dataset")
             if spec.dataset == "text":
                 options["context"] = option_value(spec, "model", "context")
-            self._parts = _DATASETS[spec.dataset](**options)
+            self._parts = _DATASETS[str(spec.dataset)](**options)
         return self._parts
 
 
-def load_adapter(spec: JobSpec) -> FrameworkAdapter:
-    """The adapter of a job: ``spec.entrypoint`` imported from ``sys.path``, else the built-in one.
+class RegisteredAdapter(BuiltinAdapter):
+    """Trains ``spec.model`` on registered datasets, which decide its shape."""
+
+    def init_distributed(self, plan: WorkerPlan) -> None:
+        dataset = transformed(pinned_dataset(plan), plan.spec)
+        self._data, self._arguments = read_by_built_in(dataset, plan.spec)
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        return _MODELS[spec.model](**_options(spec, "model") | self._arguments)
+
+    def build_dataset(self, spec: JobSpec) -> Dataset:
+        return self._data
+
+    def build_holdout(self, spec: JobSpec) -> None:
+        """``dataset_options.evaluate_on`` names one."""
+
+
+def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapter:
+    """The adapter of a job: ``spec.entrypoint`` imported from ``sys.path``, else a built-in one.
+
+    Args:
+        has_datasets: whether the job has pinned registered datasets.
 
     Raises:
         InvalidSpec: the module, the class or a method of it is missing; the message names which.
     """
     before = frozenset(sys.modules)
-    kind = BuiltinAdapter if spec.entrypoint is None else _user_class(spec.entrypoint, spec.code)
+    kind: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter
+    if spec.entrypoint is not None:
+        kind = _user_class(spec.entrypoint, spec.code)
+        _check_methods(kind, spec, has_datasets=has_datasets)
     note_loaded(spec.entrypoint and spec.entrypoint.partition(":")[0], before)
     adapter = kind()
     adapter.spec = spec
@@ -131,13 +158,19 @@ def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
             f"{where}: '{class_name}' is not a class derived from distroml.FrameworkAdapter.",
             field="entrypoint",
         )
-    for needed in (("build_model",), ("build_dataset", "build_dataloader")):
-        if all(getattr(kind, name) is getattr(FrameworkAdapter, name) for name in needed):
-            raise InvalidSpec(
-                f"{where}: class '{class_name}' must define {' or '.join(needed)}.",
-                field="entrypoint",
-            )
     return kind
+
+
+def _check_methods(kind: type[FrameworkAdapter], spec: JobSpec, *, has_datasets: bool) -> None:
+    must = f"entrypoint '{spec.entrypoint}': class '{str(spec.entrypoint).partition(':')[2]}' must define"
+    if not overrides(kind, "build_model"):
+        raise InvalidSpec(f"{must} build_model.", field="entrypoint")
+    if has_datasets or overrides(kind, "build_dataset", "build_dataloader"):
+        return
+    instead = "Or name a registered dataset in 'dataset'."
+    if not is_built_in(spec.dataset):
+        instead = f"No dataset '{spec.dataset}' was registered in the project '{spec.project}' when the job was submitted; see 'distroml dataset ls'."
+    raise InvalidSpec(f"{must} build_dataset or build_dataloader. {instead}", field="entrypoint")
 
 
 def _within(module_name: str, missing: str | None) -> bool:
@@ -146,7 +179,7 @@ def _within(module_name: str, missing: str | None) -> bool:
 
 
 def _options(spec: JobSpec, part: str) -> dict[str, Any]:
-    table = MODEL_OPTIONS[spec.model] if part == "model" else DATASET_OPTIONS[spec.dataset]
+    table = MODEL_OPTIONS[spec.model] if part == "model" else DATASET_OPTIONS[str(spec.dataset)]
     return {
         name: type(option.default)(option_value(spec, part, name)) for name, option in table.items()
     }

@@ -17,6 +17,7 @@ from distroml.runtime.control.data_waits import WaitMeter
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import Join
+from distroml.runtime.datasets.reading import waits
 from distroml.runtime.layout.placement import layout_of
 from distroml.runtime.training.batches.indexed import BatchSource
 from distroml.runtime.training.dist import STOP, VACATE, Dist
@@ -34,7 +35,7 @@ from distroml.runtime.training.strategies.strategy import Seat
 from distroml.runtime.worker.piece_settlement import PieceSettlement
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.settlement import Settlement
-from distroml.runtime.worker.sources import open_source
+from distroml.runtime.worker.sources import open_source, resume
 
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""
@@ -69,6 +70,7 @@ class Membership:
             device=prepared.adapter.device,
             owners=join.owners,
         )
+        group.patience_s = waits.AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
@@ -90,6 +92,10 @@ class Membership:
         Raises:
             CollectiveBroken: another rank is gone, or the agent ended the generation.
         """
+        with waits.checking(self._group.check):
+            return self._live()
+
+    def _live(self) -> WorkerOutcome | None:
         self._link.meetings.join(self._group.generation)
         self._tell(WorkerPhase.CONNECTING)
         self._group.open()
@@ -146,7 +152,9 @@ class Membership:
         told = settlement.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
         run = prepared.run
         assert run is not None
-        source.recall(run.data)
+        start = self._join.checkpoint
+        is_foreign = start is not None and not settlement.is_own(start)
+        resume(source, run, is_of_another_job=is_foreign, rank=self._group.rank)
         prepared.former, prepared.began_step = self._join.generation, run.state.step
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
         prepared.strategy.begin(run)

@@ -170,7 +170,7 @@ class PieceSettlement(Settlement):
         strategy = prepared.strategy
         store = prepared.stores.of(prepared.plan.store_for(checkpoint.store))
         manifest = read_manifest(store, checkpoint)
-        is_own = self._is_own(checkpoint)
+        is_own = self.is_own(checkpoint)
         if not is_own:
             theirs = model_of(StateBlob(shapes_of(manifest), {}))
             check_same_model(theirs, prepared.outline, checkpoint)

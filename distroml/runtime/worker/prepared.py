@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torch import Tensor
@@ -12,13 +12,21 @@ from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.user_code import loaded
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
+from distroml.runtime.training.adapter import FrameworkAdapter, overrides
 from distroml.runtime.training.batch_norm import least_samples
 from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
+from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.builtin import load_adapter
 from distroml.runtime.training.group.device import prepare_device
 from distroml.runtime.training.group.launched import is_adapter
+from distroml.runtime.training.job_data import (
+    held_out_dataset,
+    pinned_dataset,
+    shaped_for,
+    transformed,
+)
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.own_generators import generators_of_module
 from distroml.runtime.training.state.seeding import (
@@ -73,6 +81,14 @@ class Prepared:
     def adapter(self) -> FrameworkAdapter:
         return self.strategy.adapter
 
+    @property
+    def may_wait_for_data(self) -> bool:
+        """Whether it may read a registered dataset; what data loaders read is not known yet."""
+        has_loaders = self.dataset is None and self.stream is None
+        parts = (self.dataset, self.adapter.holdout)
+        is_registered = any(isinstance(one, Registered) for one in parts)
+        return has_loaders or is_registered or bool(self.plan.datasets)
+
 
 def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     """Load the user's code, its data and its model; everything slow that needs no other rank.
@@ -88,23 +104,16 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     key_unseeded_generators()
     seed_all(seed, "adapter")
     is_adapter.set()
-    adapter = load_adapter(plan.spec)
+    adapter = load_adapter(plan.spec, has_datasets=bool(plan.datasets))
     adapter.device = prepare_device(plan.spec.backend)
     adapter.init_distributed(plan)
     found = {name: generators_of_module(one) for name, one in loaded().modules.items()}
     keep_generators(adapter=adapter, modules={name: one for name, one in found.items() if one})
-    loads = type(adapter).build_dataloader is not FrameworkAdapter.build_dataloader
-    dataset = stream = None
-    if not loads:
-        seed_build(seed, DATA)
-        built = adapter.build_dataset(plan.spec)
-        if is_stream(built):
-            stream = built
-        else:
-            dataset = as_dataset(built, adapter.collate)
+    seed_build(seed, DATA)
+    dataset, stream = _training_data(adapter, plan)
     seed_build(seed, DATA)
     # Built here, so that the other ranks do not wait for it in the first epoch.
-    holdout = adapter.holdout
+    holdout = _holdout(adapter, plan, dataset)
     keep_generators(dataset=dataset, holdout=holdout)
     strategy = strategy_of(adapter)
     seed_build(seed, "model")
@@ -119,3 +128,28 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
         least_samples=least_samples(fresh.model),
         stores=Stores(plan.store_dir, plan.stores),
     )
+
+
+def _training_data(adapter: FrameworkAdapter, plan: WorkerPlan) -> tuple[Dataset | None, Any]:
+    """A dataset or a stream; neither where the adapter brings data loaders."""
+    if overrides(type(adapter), "build_dataloader"):
+        return None, None
+    is_own = overrides(type(adapter), "build_dataset")
+    built: Any = adapter.build_dataset(plan.spec) if is_own else pinned_dataset(plan)
+    if isinstance(built, RegisteredDataset):
+        return shaped_for(adapter, built), None
+    return (None, built) if is_stream(built) else (as_dataset(built, adapter.collate), None)
+
+
+def _holdout(
+    adapter: FrameworkAdapter, plan: WorkerPlan, trained: Dataset | None
+) -> Dataset | None:
+    """The adapter's, which a registered dataset is only once it gives batches like those of training."""
+    found: object = adapter.holdout
+    if found is None and isinstance(trained, Registered):
+        found = held_out_dataset(plan)
+    if isinstance(found, RegisteredDataset) and isinstance(trained, Registered):
+        adapter.holdout = replace(trained, dataset=transformed(found, plan.spec))
+    elif isinstance(found, RegisteredDataset):
+        adapter.holdout = shaped_for(adapter, found)
+    return adapter.holdout

@@ -210,7 +210,7 @@ class Settlement:
         if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
             for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
                 del blob.tensors[name]
-        is_own = self._is_own(checkpoint)
+        is_own = self.is_own(checkpoint)
         if is_own:
             check_unchanged(blob.values, manifest.step)
         else:
@@ -221,7 +221,7 @@ class Settlement:
         if not is_own:
             run.begin_anew()
 
-    def _is_own(self, checkpoint: Checkpoint) -> bool:
+    def is_own(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
 
     def _begin_run(self) -> Run:

@@ -1,15 +1,23 @@
-"""From what the user's adapter brings (an indexed dataset, a stream, data loaders) to the source of a run's batches."""
+"""From what the user's adapter brings (a registered or indexed dataset, a stream, data loaders) to the source of a run's batches."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, InvalidDataset
+from distroml.runtime.control.console import say
 from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatches
 from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.batches.registered import (
+    NAMES_VALUE,
+    ORDER_VALUE,
+    Registered,
+    RegisteredBatches,
+)
 from distroml.runtime.training.batches.streamed import StreamedBatches
 from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.seeding import seed_build
 from distroml.runtime.worker.prepared import DATA, Prepared
 
@@ -28,7 +36,17 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
             drop_last=knobs.drop_last,
         )
     if prepared.source is None:
-        if prepared.dataset is not None:
+        if isinstance(prepared.dataset, Registered):
+            prepared.source = RegisteredBatches(
+                prepared.dataset,
+                knobs.batch_size,
+                spec.seed,
+                steps=spec.steps,
+                epochs=knobs.epochs,
+                drop_last=knobs.drop_last,
+                least_samples=prepared.least_samples,
+            )
+        elif prepared.dataset is not None:
             prepared.source = IndexedBatches(
                 prepared.dataset,
                 knobs.batch_size,
@@ -47,6 +65,29 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
                 least_samples=prepared.least_samples,
             )
     return prepared.source
+
+
+def resume(source: BatchSource, run: Run, *, is_of_another_job: bool, rank: int) -> None:
+    """Have ``source`` go on where ``run`` is.
+
+    Raises:
+        InvalidDataset: the run's own steps have read registered datasets in another order.
+    """
+    before, now = run.data, source.values()
+    if run.state.step and before.get(ORDER_VALUE) != now.get(ORDER_VALUE):
+        was, will = (one.get(NAMES_VALUE, "data that is not registered") for one in (before, now))
+        told = f"The first {run.state.step} steps have read {was}, and the next would read {will}"
+        if not is_of_another_job:
+            raise InvalidDataset(
+                f"{told}. A job must keep its data; for other data submit one with init_from."
+            )
+        if rank == 0:
+            say(
+                f"distroml: {told}. They go on at that step of the new order, so in this epoch samples may be left out or "
+                "come twice. init_from.weights_only begins at step 0."
+            )
+        run.data = dict(now)
+    source.recall(run.data)
 
 
 def _build_loader(prepared: Prepared, shard: int, shards: int) -> Iterable[Any]:

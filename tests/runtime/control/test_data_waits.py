@@ -44,7 +44,8 @@ def test_the_wait_of_another_process_lasts_while_it_is_renewed(
     assert (waits.waited_s() or 0) >= 40
     waiting_s, problem = waits.present()
     assert waiting_s >= 40
-    assert problem.startswith("the store says ?!") and len(problem) == data_waits.MAX_PROBLEM_CHARS
+    assert problem.startswith("the store says ?!")
+    assert len(problem) == data_waits.MAX_PROBLEM_CHARS
     monkeypatch.setattr(data_waits, "RENEWAL_S", 0.0)
     assert waits.present() == (0.0, "")
 

@@ -93,7 +93,8 @@ def test_the_timing_of_an_elastic_loop_gets_its_waits():
     progress = ScriptProgress()
     progress.follow(40, 1.0)
     progress.follow(41, 2.0)
-    assert progress.with_waits(own) == own and not recorded(progress)
+    assert progress.with_waits(own) == own
+    assert not recorded(progress)
     progress.waited(100.0)
     progress.follow(42, 103.0)
     assert progress.with_waits(own).slowest_s == 1.0

@@ -1,0 +1,163 @@
+"""The built-in models on registered datasets: the transformer on tokens or text, the others on tables and images."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.training.batches.datasets import BYTE_VALUES
+from distroml.runtime.training.batches.pairs import TOKENS, Pair, Pairing, is_tokens, value_of
+from distroml.runtime.training.batches.registered import Registered
+from distroml.spec import JobSpec, option_value
+
+TEXT_FIELDS = ("text", "txt")
+NO_TARGET = -100
+"""What torch's cross-entropy leaves out."""
+_BORDER = b"\n"
+
+
+def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[str, int]]:
+    """The dataset as ``spec.model`` reads it, and the model's arguments that follow from it. Reads the first sample.
+
+    Raises:
+        InvalidDataset: the model cannot read it; says what to do.
+    """
+    first = _fields(dataset[0])
+    if spec.model == "transformer":
+        return _for_transformer(dataset, spec, Pairing.of(spec.dataset_options), first)
+    pairing = Pairing.of(spec.dataset_options, side=int(option_value(spec, "dataset", "side")))
+    return _for_classifier(dataset, spec, pairing, first)
+
+
+def _fields(sample: object) -> Mapping[str, Any]:
+    if not isinstance(sample, Mapping):
+        raise InvalidDataset(
+            f"For a built-in model, dataset_options.transform must return a dict of fields, not a {type(sample).__name__}."
+        )
+    return sample
+
+
+# --- mlp and cnn ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _Classified:
+    pairing: Pairing
+    classes: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        inputs, target = self.pairing(sample)
+        if target.ndim or not 0 <= target < self.classes or target % 1:
+            raise InvalidDataset(
+                f"A sample has the target {target!s:.60}, which is not one of {self.classes} classes, numbered from 0. "
+                "Set dataset_options.classes, or name another field in dataset_options.targets."
+            )
+        return inputs.astype(np.float32, copy=False), target.astype(np.int64, copy=False)
+
+
+def _for_classifier(
+    dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
+) -> tuple[Registered, dict[str, int]]:
+    if TOKENS in first and not pairing.targets:
+        raise InvalidDataset(
+            f"The model '{spec.model}' tells classes apart, and {dataset!r} has tokens. Use model: transformer."
+        )
+    inputs, _ = pairing(first)
+    classes = int(option_value(spec, "dataset", "classes")) or _classes_of(dataset)
+    arguments = {"inputs": inputs.size, "classes": classes}
+    if spec.model == "cnn" and inputs.ndim == 3 and inputs.shape[1] == inputs.shape[2]:
+        arguments["colours"] = inputs.shape[0]
+    return Registered(dataset, _Classified(pairing, classes)), arguments
+
+
+def _classes_of(dataset: Dataset) -> int:
+    named = [one.index.summary.settings.get("classes") for one in dataset.members]
+    if not all(named):
+        raise InvalidDataset(
+            f"{dataset!r} does not say how many classes there are; set dataset_options.classes."
+        )
+    if any(one != named[0] for one in named):
+        raise InvalidDataset(
+            f"The parts of {dataset!r} have different class folders, so a label means something else in each. Map the "
+            "labels with dataset_options.transform, and set dataset_options.classes."
+        )
+    return len(named[0] or ())
+
+
+# --- transformer ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _Tokens:
+    """Rows of any length: a window at random of a longer one, and a shorter one padded with what is not predicted."""
+
+    field: str
+    context: int
+    vocabulary: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        tokens = _tokens_of(sample, self.field)
+        if len(tokens) > self.context + 1:
+            begin = random.randrange(len(tokens) - self.context)
+            tokens = tokens[begin : begin + self.context + 1]
+        if tokens.min() < 0 or tokens.max() >= self.vocabulary:
+            raise InvalidDataset(
+                f"A sample has tokens from {tokens.min()} to {tokens.max()}, and the vocabulary has {self.vocabulary}; "
+                "set dataset_options.vocabulary."
+            )
+        inputs = np.zeros(self.context, np.int64)
+        targets = np.full(self.context, NO_TARGET, np.int64)
+        inputs[: len(tokens) - 1], targets[: len(tokens) - 1] = tokens[:-1], tokens[1:]
+        return inputs, targets
+
+
+def _tokens_of(sample: Mapping[str, Any], field: str) -> NDArray[Any]:
+    value = value_of(sample, field, "inputs")
+    if isinstance(value, str | bytes):
+        text = value.encode(errors="replace") if isinstance(value, str) else value
+        # Between borders, even an empty text has something to predict.
+        return np.frombuffer(_BORDER + text + _BORDER, np.uint8)
+    tokens = np.asarray(value)
+    if not is_tokens(tokens):
+        raise InvalidDataset(
+            f"The transformer reads a text or a row of at least two tokens, and the field {field!r} has {value!r:.60}. "
+            "Name another in dataset_options.inputs."
+        )
+    return tokens
+
+
+def _for_transformer(
+    dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
+) -> tuple[Registered, dict[str, int]]:
+    usual = tuple(name for name in (TOKENS, *TEXT_FIELDS) if name in first)[:1]
+    fields = pairing.inputs or usual
+    if len(fields) != 1 or pairing.targets:
+        raise InvalidDataset(
+            "The transformer predicts the next token of one field with text or tokens: name that in "
+            f"dataset_options.inputs, and leave dataset_options.targets out. {dataset!r} has: {', '.join(first)}."
+        )
+    _tokens_of(first, fields[0])
+    is_text = isinstance(first[fields[0]], str | bytes)
+    vocabulary = int(option_value(spec, "dataset", "vocabulary"))
+    vocabulary = vocabulary or (BYTE_VALUES if is_text else _setting(dataset, "vocabulary"))
+    if not vocabulary:
+        raise InvalidDataset(
+            f"{dataset!r} does not say how many different tokens there are; set dataset_options.vocabulary."
+        )
+    context = int(option_value(spec, "model", "context"))
+    if "context" not in spec.model_options:
+        context = _setting(dataset, "context") or context
+    data = Registered(dataset, _Tokens(fields[0], context, vocabulary), draws=True)
+    return data, {"vocabulary": vocabulary, "context": context}
+
+
+def _setting(dataset: Dataset, name: str) -> int:
+    """The largest that the parts of a mix have; 0: none has it."""
+    return max(int(one.index.summary.settings.get(name) or 0) for one in dataset.members)

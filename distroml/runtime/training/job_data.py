@@ -1,0 +1,83 @@
+"""The registered datasets of a job with an adapter: opened through the node, and shaped as ``dataset_options`` say."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Sequence
+from functools import partial
+
+from distroml.datasets import PinnedDataset
+from distroml.errors import InvalidSpec, NotFound
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets.node_link import NodeLink
+from distroml.runtime.datasets.opening import of_job
+from distroml.runtime.datasets.reading import waits
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.reading.transforms import Transform
+from distroml.runtime.training.adapter import FrameworkAdapter, overrides
+from distroml.runtime.training.batches.pairs import Pairing
+from distroml.runtime.training.batches.registered import Registered
+from distroml.spec import JobSpec
+from distroml.spec_datasets import check_transform, held_out_of
+
+
+def pinned_dataset(plan: WorkerPlan) -> Dataset:
+    """What the job's ``dataset`` meant when it was submitted."""
+    return _opened(plan, plan.datasets)
+
+
+def held_out_dataset(plan: WorkerPlan) -> Dataset | None:
+    """What ``dataset_options.evaluate_on`` names.
+
+    Raises:
+        InvalidSpec: it is not registered.
+    """
+    if not (reference := held_out_of(plan.spec)):
+        return None
+    try:
+        version = waits.patiently(partial(NodeLink.of_plan(plan).resolve, reference))
+    except NotFound as error:
+        field = "dataset_options.evaluate_on"
+        raise InvalidSpec(f"{field}: {error.detail}", field=field) from None
+    return _opened(plan, [PinnedDataset(dataset=version, lanes=lanes_for(version.extent))])
+
+
+def _opened(plan: WorkerPlan, pinned: Sequence[PinnedDataset]) -> Dataset:
+    members = waits.patiently(partial(of_job, NodeLink.of_plan(plan), tuple(pinned)))
+    return Dataset(members, seed=plan.spec.seed)
+
+
+def transformed(dataset: Dataset, spec: JobSpec) -> Dataset:
+    """With ``dataset_options.transform``, after any that it has.
+
+    Raises:
+        InvalidSpec: that function is not there.
+    """
+    name = spec.dataset_options.get("transform")
+    return dataset.with_transform(_transform(name)) if name else dataset
+
+
+def _transform(name: object) -> Transform:
+    field = "dataset_options.transform"
+    check_transform(name, field)
+    try:
+        found: Transform = pkgutil.resolve_name(str(name))
+    except (ModuleNotFoundError, AttributeError) as error:
+        raise InvalidSpec(
+            f"{field} '{name}': {error}. Install it on every node, or send it along: distroml submit --code . JOB_FILE",
+            field=field,
+        ) from error
+    return found() if isinstance(found, type) else found
+
+
+def shaped_for(adapter: FrameworkAdapter, dataset: Dataset) -> Registered:
+    """Samples keep their fields for an adapter that has its own way with a batch, unless the job names inputs or targets."""
+    kind, spec = type(adapter), adapter.spec
+    pairing = Pairing.of(spec.dataset_options)
+    needs_pairs = not overrides(kind, "forward", "train_step", "collate")
+    return Registered(
+        transformed(dataset, spec),
+        pair=pairing if pairing.is_asked_for or needs_pairs else None,
+        collate=adapter.collate if overrides(kind, "collate") else None,
+    )
