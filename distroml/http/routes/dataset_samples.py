@@ -1,0 +1,57 @@
+"""Previews of registered datasets."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.errors import (
+    DataAway,
+    DatasetChanged,
+    InvalidDataset,
+    InvalidRequest,
+    TooManyRequests,
+)
+from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
+from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.runtime.datasets.previews.documents import MAX_SAMPLES, Preview, Wanted, Which
+
+_LARGEST = 2**63 - 1
+
+
+class SamplesQuery(DatasetQuery, frozen=True, kw_only=True):
+    """Parameters of a preview."""
+
+    which: Annotated[Which, Meta(description="longest: the largest as they are stored")] = "first"
+    n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES, description="how many samples")] = 10
+    at: Annotated[int, Meta(ge=0, le=_LARGEST, description="with first: the id to begin at")] = 0
+    seed: Annotated[int, Meta(ge=0, le=_LARGEST, description="with random: which ones")] = 0
+
+
+async def get_samples(call: Call, query: SamplesQuery) -> web.StreamResponse:
+    """The fields and some samples, shortened for people."""
+    version = await version_of(call)
+    for name, value, which in (("at", query.at, "first"), ("seed", query.seed, "random")):
+        if value and query.which != which:
+            raise InvalidRequest(f"'{name}' has an effect only with which={which}.", field=name)
+    wanted = Wanted(which=query.which, count=query.n, at=query.at, seed=query.seed)
+    return json_response(await call.services.datasets.preview(version, wanted))
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/datasets/{name}/samples",
+        name="getDatasetSamples",
+        summary="Look at some samples of a dataset",
+        tag="datasets",
+        access=Access.READ,
+        handler=get_samples,
+        parameters=DATASET_PARAMETERS,
+        query=SamplesQuery,
+        answers=(Answer(200, "Fields and samples, 1 MiB at most", Preview),),
+        errors=(*READ_ERRORS, DataAway, DatasetChanged, InvalidDataset, TooManyRequests),
+    ),
+)

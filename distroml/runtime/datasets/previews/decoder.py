@@ -1,0 +1,108 @@
+"""The process that decodes the samples of one preview, with limits of memory and time, and then ends.
+
+Its input is an ``Order`` behind its length, and then the bytes of the spans. Its output is an ``Answer``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+import sys
+from typing import BinaryIO, Final
+
+import msgspec
+import numpy as np
+from msgspec import Struct
+
+from distroml.errors import DistroMLError
+from distroml.runtime.datasets import index
+from distroml.runtime.datasets.formats.decoding import rows_of
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.previews import showing
+from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, PreviewSample
+from distroml.runtime.datasets.previews.picking import Pick, Picked
+
+LENGTH_BYTES: Final = 8
+_NOBODY: Final = 65534
+
+
+class Order(Struct, frozen=True, kw_only=True):
+    dataset: str
+    excerpt: bytes
+    picks: list[Pick]
+    is_truncated: bool
+    memory_bytes: int
+    lifetime_s: int
+
+
+class Answer(Struct, frozen=True):
+    preview: Preview | None = None
+    problem: str = ""
+
+
+def preview_of(dataset: str, picked: Picked, fetched: list[bytes]) -> Preview:
+    """``fetched`` has the bytes of ``picked.spans``. The last samples are left out where the answer has no room."""
+    excerpt, fields = picked.excerpt, picked.excerpt.summary.fields
+    by_span = dict(zip(picked.spans, fetched, strict=True))
+    shown: dict[int, PreviewSample] = {}
+    for chunk, file in enumerate(excerpt.chunks["file"].tolist()):
+        shared = excerpt.shared_span(file)
+        rows = rows_of(excerpt, chunk, fetched[chunk], by_span[shared] if shared else b"")
+        for one in (one for one in picked.picks if one.chunk == chunk):
+            sample = rows[one.row]
+            shown[one.id] = PreviewSample(
+                id=one.id,
+                file=excerpt.names[file],
+                number=one.number,
+                size_bytes=showing.size_of(sample),
+                values=showing.values_of(sample, fields),
+            )
+        del rows  # before the next chunk is decoded
+    head = Preview(dataset=dataset, fields=showing.fields_of(fields), samples=[], truncated=False)
+    samples = _fitting([shown[one.id] for one in picked.picks], head)
+    is_whole = len(samples) == len(shown) and len(fields) <= showing.MAX_FIELDS
+    truncated = picked.is_truncated or not is_whole
+    return msgspec.structs.replace(head, samples=samples, truncated=truncated)
+
+
+def _fitting(samples: list[PreviewSample], head: Preview) -> list[PreviewSample]:
+    sizes = np.cumsum([len(msgspec.json.encode(one)) + 1 for one in (head, *samples)])
+    return samples[: int(np.searchsorted(sizes[1:], MAX_ANSWER_BYTES, "right"))]
+
+
+def _answer(source: BinaryIO) -> Answer:
+    length = int.from_bytes(source.read(LENGTH_BYTES), "little")
+    order = msgspec.msgpack.decode(source.read(length), type=Order)
+    signal.alarm(order.lifetime_s)  # also when the node has died
+    picked = Picked(order.picks, index.decode(order.excerpt), order.is_truncated)
+    try:
+        format_named(picked.excerpt.summary.format)  # while the node fetches
+        _confine(order.memory_bytes)
+        fetched = [source.read(span.length) for span in picked.spans]
+        return Answer(preview_of(order.dataset, picked, fetched))
+    except DistroMLError as error:
+        return Answer(problem=error.detail)
+    except MemoryError:
+        return Answer(problem=f"They take more than {order.memory_bytes // 2**20:,} MiB of memory.")
+
+
+def _confine(memory_bytes: int) -> None:
+    for limit, most in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_CORE, 0)):
+        with contextlib.suppress(ValueError):  # it is lower already
+            resource.setrlimit(limit, (most, most))
+    os.nice(10)  # heartbeats and training go first
+    if os.geteuid() != 0:
+        return
+    # Libraries load parts of themselves late, so root is given up only where nobody can read them too.
+    with contextlib.suppress(OSError):  # a container may have no other user
+        os.setreuid(_NOBODY, 0)
+        if all(os.access(path, os.R_OK) for path in (os.__file__, np.__file__, __file__)):
+            os.setgroups([])
+            os.setgid(_NOBODY)
+            os.setuid(_NOBODY)
+
+
+if __name__ == "__main__":
+    sys.stdout.buffer.write(msgspec.msgpack.encode(_answer(sys.stdin.buffer)))

@@ -1,0 +1,56 @@
+"""What a preview is asked for, and what it shows. Pure, and without numpy, which a node may lack."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+MAX_ANSWER_BYTES: Final = 2**20
+MAX_SAMPLES: Final = 100
+
+Which = Literal["first", "random", "longest"]
+
+
+class Wanted(Struct, frozen=True, kw_only=True):
+    """Which samples to show."""
+
+    which: Which = "first"
+    count: int = 10
+    at: int = 0
+    seed: int = 0
+
+
+class PreviewField(Struct, frozen=True):
+    """One field of the samples."""
+
+    name: str
+    type: str
+
+
+class PreviewValue(Struct, frozen=True):
+    """One value of a sample, for people."""
+
+    kind: Literal["text", "json", "array", "bytes", "image"]
+    text: Annotated[str, Meta(description="the value or its beginning; of an image, its size")]
+    truncated: bool = False
+    thumbnail: Annotated[str | None, Meta(description="of an image, as a data: URL")] = None
+
+
+class PreviewSample(Struct, frozen=True, kw_only=True):
+    """One sample, and where it is."""
+
+    id: Annotated[int, Meta(description="its place in the dataset, from 0")]
+    file: str
+    number: Annotated[int, Meta(description="its place among the samples of the file, from 0")]
+    size_bytes: Annotated[int, Meta(description="of its values when they are decoded")]
+    values: dict[str, PreviewValue]
+
+
+class Preview(Struct, frozen=True, kw_only=True):
+    """Some samples of a dataset."""
+
+    dataset: Annotated[str, Meta(description="name and version: wiki@3")]
+    fields: list[PreviewField]
+    samples: list[PreviewSample]
+    truncated: Annotated[bool, Meta(description="a limit of size or work left out some")]

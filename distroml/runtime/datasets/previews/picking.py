@@ -1,0 +1,126 @@
+"""Which samples a preview shows, and the few chunks that it may fetch for them. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.errors import InvalidDataset, NotFound
+from distroml.runtime.datasets.index import Index, Span
+from distroml.runtime.datasets.previews.documents import Wanted
+
+MAX_FETCHED_BYTES = 64 * 2**20
+"""Of all chunks of a preview; a single one may be larger."""
+MAX_CHUNK_BYTES = 512 * 2**20
+
+
+class Pick(Struct, frozen=True, array_like=True):
+    """A sample, and where it is in the excerpt."""
+
+    id: int
+    number: int
+    chunk: int
+    row: int
+
+
+class Picked(NamedTuple):
+    picks: list[Pick]
+    excerpt: Index
+    """The index of only their files and chunks."""
+    is_truncated: bool
+
+    @property
+    def spans(self) -> list[Span]:
+        """All that has to be fetched: the chunks, and then what the files that have it share."""
+        index = self.excerpt
+        shared = map(index.shared_span, range(len(index.names)))
+        return [*map(index.span, range(len(index.chunks))), *filter(None, shared)]
+
+
+def pick(index: Index, wanted: Wanted) -> Picked:
+    """The same samples for the same wish.
+
+    Raises:
+        NotFound: there is no sample ``at``.
+        InvalidDataset: even one chunk is too large.
+    """
+    ids = _wished(index, wanted)
+    chunks, affordable = _affordable(index, ids)
+    if wanted.which == "random" and affordable < len(ids):
+        ids = _drawn_within(index, chunks, wanted)
+        affordable = len(ids)
+    picks = []
+    for sample in ids[:affordable]:
+        chunk = int(index.chunks_of(np.array([sample]))[0])
+        row = sample - int(index.first_ids[chunk])
+        picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
+    possible = len(_wished(index, wanted))
+    return Picked(picks, _excerpt(index, chunks), len(picks) < possible)
+
+
+def _wished(index: Index, wanted: Wanted) -> list[int]:
+    samples = index.extent.samples
+    if wanted.which == "longest":
+        return list(index.summary.longest[: wanted.count])
+    if wanted.which == "random":
+        return _drawn(samples, wanted)
+    if wanted.at >= samples:
+        raise NotFound(
+            f"There is no sample {wanted.at:,}: their ids go from 0 to {samples - 1:,}.", field="at"
+        )
+    return list(range(wanted.at, min(wanted.at + wanted.count, samples)))
+
+
+def _drawn(among: int, wanted: Wanted) -> list[int]:
+    drawn = np.random.default_rng(wanted.seed).choice(
+        among, min(wanted.count, among), replace=False
+    )
+    return [int(one) for one in drawn]
+
+
+def _drawn_within(index: Index, chunks: list[int], wanted: Wanted) -> list[int]:
+    """Where chunks are large, many samples of a few say more than one of each."""
+    firsts = np.cumsum([0, *index.chunks["rows"][chunks]])
+    places = np.array(_drawn(int(firsts[-1]), wanted))
+    owners = np.searchsorted(firsts, places, "right") - 1
+    return [int(one) for one in index.first_ids[chunks][owners] + places - firsts[owners]]
+
+
+def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:
+    """The chunks of as many of the first samples as the limits allow, and how many those are."""
+    chunks: list[int] = []
+    files: set[int] = set()
+    spent_bytes = 0
+    for place, chunk in enumerate(index.chunks_of(np.array(ids, np.int64)).tolist()):
+        if chunk in chunks:
+            continue
+        file = int(index.chunks["file"][chunk])
+        spent_bytes += int(index.chunks["length"][chunk])
+        spent_bytes += 0 if file in files else int(index.files["shared_length"][file])
+        if chunks and spent_bytes > MAX_FETCHED_BYTES:
+            return chunks, place
+        if not chunks and spent_bytes > MAX_CHUNK_BYTES:
+            raise InvalidDataset(
+                f"{index.names[file]} can only be read in a piece of {spent_bytes / 2**20:,.0f} MiB, and a preview "
+                f"reads {MAX_CHUNK_BYTES / 2**20:,.0f} MiB at most. Look at it in Python, with distroml.dataset."
+            )
+        chunks.append(chunk)
+        files.add(file)
+    return chunks, len(ids)
+
+
+def _excerpt(index: Index, chunks: list[int]) -> Index:
+    rows = index.chunks[chunks]
+    files, rows["file"] = np.unique(rows["file"], return_inverse=True)
+    table = index.files[files]
+    notes, table["note"] = np.unique(table["note"], return_inverse=True)
+    return Index(
+        replace(index.summary, longest=(), findings=(), warnings=()),
+        [index.names[file] for file in files],
+        table,
+        rows,
+        [index.notes[note] for note in notes],
+    )
