@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 MAX_MIXED: Final = 32
+MAX_WORD_CHARACTERS: Final = 63
+"""Nodes that know no registered datasets cannot read a specification with a longer ``dataset``."""
 _FORMS: Final = "a registered dataset, such as wiki or wiki@3"
 _FUNCTION: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*\Z")
 
@@ -81,7 +83,9 @@ def held_out_of(spec: JobSpec) -> str:
 
 def is_free_text(spec: JobSpec) -> bool:
     """Whether ``dataset`` may be a word that only the job's own program understands."""
-    return spec.entrypoint is not None and isinstance(spec.dataset, str)
+    dataset = spec.dataset
+    is_word = isinstance(dataset, str) and len(dataset) <= MAX_WORD_CHARACTERS
+    return is_word and spec.entrypoint is not None
 
 
 def check_dataset(spec: JobSpec) -> None:

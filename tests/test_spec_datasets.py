@@ -74,6 +74,7 @@ def test_a_mix_in_a_file(tmp_path: Path, name: str, text: str) -> None:
         ({"dataset": "wiki@3", "script": "a.py"}, True),
         ({"entrypoint": "a:B", **mix(wiki=1)}, True),
         ({"entrypoint": "a:B", "dataset": "wiki@3", "dataset_options": {"inputs": 1}}, False),
+        ({"entrypoint": "a:B", "dataset": "w" * 63 + "@1"}, True),
         ({"dataset": "digits"}, False),
     ],
 )

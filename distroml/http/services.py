@@ -39,12 +39,12 @@ from distroml.runtime.blobs.possession import Sender
 from distroml.runtime.blobs.uploads import Upload
 from distroml.runtime.checkpoint.examination import FileCheck, Survey
 from distroml.runtime.checkpoint.manifest import Manifest
+from distroml.runtime.datasets.previews.documents import Preview, Wanted
 from distroml.runtime.history.newest import Newest
 from distroml.trees import Entry, Tree
 
 if TYPE_CHECKING:  # a node without slots may have no numpy
     from distroml.runtime.datasets.index import Index
-    from distroml.runtime.datasets.stores.interface import Supply
 
 
 class RaftView(Protocol):
@@ -231,9 +231,7 @@ class Datasets(Protocol):
 
     async def index(self, version: DatasetVersion) -> Index: ...
     async def encoded(self, version: DatasetVersion) -> bytes: ...
-    def supply(self, version: DatasetVersion) -> Supply:
-        """Its chunks; a fetch blocks."""
-        ...
+    async def preview(self, version: DatasetVersion, wanted: Wanted) -> Preview: ...
 
 
 class Archive(Protocol):

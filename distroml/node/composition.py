@@ -30,7 +30,6 @@ from distroml.consensus.raft_types import EntryTooLarge, NotLeader, Overloaded
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.http.app import HttpServer
-from distroml.http.experiments.params import params_of
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
 from distroml.node.checkpoint_files import CheckpointFiles
@@ -39,6 +38,7 @@ from distroml.node.isolating import isolate
 from distroml.node.parts import Parts
 from distroml.node.registration import Registration
 from distroml.node.services import NodeServices
+from distroml.node.tracking import tracking_sources
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_wire import BarrierWire
 from distroml.runtime.agent.doors import Doors
@@ -59,8 +59,6 @@ from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
-from distroml.runtime.tracking.follower import Sources
-from distroml.runtime.tracking.opening import Sinks
 from distroml.runtime.tracking.service import TrackingService
 from distroml.runtime.worker_groups.heartbeats import Heartbeats
 
@@ -301,14 +299,7 @@ class Composition:
             )
         )
         self.tracking = TrackingService(
-            Sources(
-                state=lambda: self.replica.state,
-                propose=self.proposer.propose,
-                history=self.history,
-                caught_up=self.services.history.caught_up,
-                sinks=Sinks(config.name, config.secrets_dir, params_of),
-                clock=clock.now,
-            ),
+            tracking_sources(config, self.services, self.history, clock.now),
             leads=lambda: self.raft.is_leader and self.registration.done,
         )
         self.accounts = NodeAccounts(

@@ -1,4 +1,4 @@
-"""The parts of a node that serve registered datasets: their indexes, their chunks, and the finishing of tasks."""
+"""The parts of a node that serve registered datasets: their indexes, chunks and previews, and the finishing of tasks."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from distroml.config.checked import NodeConfig
 from distroml.consensus.state import ClusterState
 from distroml.dataset_tasks import Order
 from distroml.model import Job
+from distroml.node.dataset_previews import Previews
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.chunks.service import ChunkService, ChunkSettings
 from distroml.runtime.isolation.sandboxes import Sandboxes
@@ -59,7 +60,8 @@ class NodeDatasets:
             indexes=indexes,
             sandboxes=sandboxes,
         )
-        self.supply = self.chunks.supply
+        self.previews = Previews(indexes.index, self.chunks.supply)
+        self.preview = self.previews.preview
         self.finisher = Finisher(
             state=state,
             acts=lambda: (

@@ -95,6 +95,7 @@ class Node(Composition):
         with directory_errors(self.config):
             self.datasets.chunks.start()
         stack.push_async_callback(self.datasets.chunks.stop)
+        stack.push_async_callback(self.datasets.previews.stop)
         with address_errors("http", self.config.http):
             await self.http.start(self.config.http.host, self.config.http.port)
         stack.push_async_callback(self.http.stop)

@@ -996,6 +996,9 @@ def test_every_history_obeys_the_table_and_replays_to_the_same_bytes(
                 if not isinstance(command, c.RemoveCheckpoint | c.MarkCheckpointCorrupt):
                     _newest_stays(earlier, job)
             assert (job.status in TERMINAL) == (job.finished_at is not None)
+        for task in log.state.dataset_tasks.values():
+            ends = (JobStatus.FAILED, JobStatus.CANCELLED)
+            assert not task.is_running or log.job(task.job_id).status not in ends
         for name, used in log.state.slots_used().items():
             assert used <= log.state.nodes[name].slots
     again = ClusterState()

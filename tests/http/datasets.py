@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from distroml.datasets import DatasetVersion, Parsing
+from distroml.node.dataset_previews import Previews
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -18,6 +19,10 @@ from tests.http.node import MemoryNode
 
 class LocalDatasets(Indexes):
     """Implements ``http.services.Datasets`` for files on this machine."""
+
+    def __init__(self, blobs: Blobs) -> None:
+        super().__init__(blobs)
+        self.preview = Previews(self.index, self.supply).preview
 
     def supply(self, version: DatasetVersion) -> Supply:
         return DirectSupply(open_store(version.url))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import runpy
 import signal
 import sys
 from typing import Any
 
+from distroml.node import process
 from distroml.runtime.registry.indexes import Indexes
 
 MARK = "TEST_DEATH_MARK"
@@ -24,9 +24,9 @@ async def _store_and_die(self: Indexes, index: Any) -> str:
     raise AssertionError("still alive")
 
 
-if __name__ == "__main__":
+def main() -> None:
     if sys.argv[sys.argv.index("--slots") + 1] == "0":
         sys.modules["numpy"] = None  # type: ignore[assignment]
     if MARK in os.environ:
         Indexes.store = _store_and_die  # type: ignore[method-assign]
-    runpy.run_module("distroml.node", run_name="__main__")
+    process.main()

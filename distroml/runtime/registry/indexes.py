@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from distroml.datasets import DatasetVersion
 from distroml.errors import FilesAway, FilesLost, NotBuilt, Unavailable
+from distroml.lacking import advice
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.blobs.directory import MissingBlob
@@ -50,8 +51,8 @@ class Indexes:
         """
         if not can_read_indexes():
             raise NotBuilt(
-                f"Node '{self._blobs.node}' is installed without numpy and cannot look into datasets. Ask a node with "
-                "slots, or there: pip install numpy"
+                f"Node '{self._blobs.node}' cannot look into datasets; ask a node with slots. Here "
+                f"{advice(ModuleNotFoundError(name='numpy'))}"
             )
         async with self._turns.setdefault(version.index, asyncio.Lock()):
             cached = self._cached.pop(version.index, None)

@@ -11,7 +11,9 @@ from tests.runtime.blobs.world import BlobWorld
 
 
 @pytest.fixture
-async def tenants(api: Api, world: BlobWorld, tmp_path: Path) -> Tenants:
+async def tenants(
+    api: Api, world: BlobWorld, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Tenants:
     tenants = Tenants(api, world, tmp_path)
-    await tenants.plant_dataset(world, tmp_path / MARKER)
+    await tenants.plant_dataset(world, tmp_path_factory.mktemp(MARKER))
     return tenants

@@ -73,6 +73,7 @@ getFile                    401      404  200    200   200  200
 listDatasets               401      200  200    200   200  200
 getDataset                 401      404  200    200   200  200
 getDatasetIndex            401      404  200    200   200  200
+getDatasetSamples          401      404  200    200   200  200
 getDatasetPlacement        401      404  200    200   200  200
 getDatasetTask             401      404  200    200   200  200
 registerDataset            401      404  403    202   202  202
@@ -171,6 +172,7 @@ SAMPLES = {
     "uploadCode": Sample(path={"name": CODE_NAME}),
     "getDataset": _DATASET,
     "getDatasetIndex": _DATASET,
+    "getDatasetSamples": _DATASET,
     "getDatasetPlacement": _DATASET,
     "getDatasetTask": Sample(path={"job_id": TASK}),
     "registerDataset": Sample({"name": "fresh", "url": f"{STORE}/fresh", **_VISION}),

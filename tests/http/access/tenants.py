@@ -83,7 +83,6 @@ class Tenants:
 
     async def plant_dataset(self, world: BlobWorld, directory: Path) -> None:
         """With the marker in a file's name, in a field's and in a sample."""
-        directory.mkdir()
         (directory / f"{MARKER}.jsonl").write_text(f'{{"{MARKER}": "{MARKER}"}}\n')
         await plant(self.node, world.blobs["a"], directory, job_id=TASK, project="vision")
 
