@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from distroml.http.services import Counter
 from distroml.node.parts import Parts
 from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.chunks.service import ChunkService
 
 if TYPE_CHECKING:
     from distroml.runtime.archive.archiver import Archiver
@@ -19,6 +20,7 @@ def counters_of(parts: Parts) -> Iterable[Counter]:
     yield from _labelled(parts)
     yield from _plain(parts)
     yield from _blob_counters(parts.blobs)
+    yield from _data_counters(parts.datasets.chunks)
     if parts.archive is not None and parts.archive.writes:
         yield from _archive_counters(parts.archive.archiver)
 
@@ -169,6 +171,37 @@ def _blob_counters(blobs: Blobs) -> Iterable[Counter]:
         blobs.upkeep.lost,
         "Code and folders with a file that no node had when the leader looked last.",
     )
+
+
+def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
+    for name, label, about, values in (
+        (
+            "data_bytes_total",
+            "source",
+            "Bytes of datasets in buckets that this node gave out, by where they came from.",
+            chunks.sources.bytes_by_source,
+        ),
+        (
+            "data_cache_events_total",
+            "event",
+            "Chunks that left the cache of datasets, were damaged there, or could not be written.",
+            chunks.cache.counts,
+        ),
+        (
+            "data_store_errors_total",
+            "kind",
+            "Failed requests for datasets: the store was away or refused, or a file has changed.",
+            chunks.sources.errors,
+        ),
+    ):
+        yield from (_counter(name, value, about, {label: key}) for key, value in values.items())
+    yield _counter(
+        "data_sent_bytes_total",
+        chunks.peers.exchange.counts["sent_bytes"],
+        "Bytes of datasets that went to other nodes.",
+    )
+    yield _counter("data_cache_bytes", chunks.cache.size_bytes, "What the cache of datasets holds.")
+    yield _counter("data_cache_budget_bytes", chunks.cache.budget_bytes, "What it may hold.")
 
 
 def _counter(name: str, value: float, about: str, labels: dict[str, str] | None = None) -> Counter:

@@ -97,7 +97,7 @@ class DiskCache:
         path = self._path(digest)
         aside = path.with_name(f"{os.getpid()}-{secrets.token_hex(8)}{ASIDE}")
         try:
-            self.directory.mkdir(0o700, parents=True, exist_ok=True)
+            self._make_directory()
             path.parent.mkdir(exist_ok=True)
             room_bytes = min(self.budget_bytes, self.size_bytes + spare_bytes(self.directory))
             if len(data) > room_bytes:
@@ -115,6 +115,14 @@ class DiskCache:
         with self._lock:
             self._ledger.used(digest, len(data), user)
         self._make_room(0, self.budget_bytes)  # other threads have written meanwhile
+
+    def _make_directory(self) -> None:
+        held_bytes = self.size_bytes
+        with contextlib.suppress(FileExistsError):
+            self.directory.mkdir(0o700, parents=True)
+            if held_bytes:  # somebody has removed it, for the room
+                with self._lock:
+                    self._ledger.make_room(1, 0)
 
     def _make_room(self, size_bytes: int, budget_bytes: int) -> None:
         with self._lock:

@@ -20,7 +20,13 @@ from typing import Any, TypeVar
 from distroml.errors import DataAway, DistroMLError, InvalidDataset, StoreError
 from distroml.runtime.checkpoint.stores.loop_thread import urgent_loop_thread
 from distroml.runtime.checkpoint.stores.retrying import LEAST_BYTES_PER_S, pause_s
-from distroml.runtime.checkpoint.stores.s3_client import Refused, Requests, keys_of, place_of
+from distroml.runtime.checkpoint.stores.s3_client import (
+    Refused,
+    Requests,
+    keys_of,
+    place_of,
+    quieten,
+)
 from distroml.runtime.checkpoint.stores.s3_errors import NEEDS, RENEW, Incomplete, Kind
 from distroml.runtime.datasets.stores import names, s3_ranges, s3_signing
 from distroml.runtime.datasets.stores.bucket import BucketStore
@@ -44,6 +50,7 @@ class S3DataStore(BucketStore):
 
     def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
         super().__init__(url)
+        quieten()
         self._place = place_of(url, settings)
         self._name = f"s3://{url.place}/{url.prefix}".rstrip("/")
         self._requests = Requests(self._name, self._place, urgent_loop_thread)

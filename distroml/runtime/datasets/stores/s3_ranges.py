@@ -1,37 +1,33 @@
 """Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
 
-A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes six times as long as importing
-the signer, and a range through the client several times the processor time. Only success and the troubles that pass are
+A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes five times as long as importing
+the signer, and a range through the client twice the processor time. Only success and the troubles that pass are
 understood here; for any other answer the caller asks the client, which follows redirects and knows what errors mean.
 """
 
 from __future__ import annotations
 
-import os
 import re
-import threading
+import ssl
 import time
 from collections.abc import Mapping
+from http.client import HTTPException, HTTPMessage, HTTPResponse
 
-import urllib3
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.utils import get_environ_proxies
 
 from distroml.runtime.checkpoint.stores.retrying import asked_wait_s, attempt_timeout_s
-from distroml.runtime.checkpoint.stores.s3_client import quieten
 from distroml.runtime.checkpoint.stores.s3_errors import Failure, Kind
+from distroml.runtime.datasets.stores.connections import getting
 from distroml.runtime.datasets.stores.interface import Range
 from distroml.runtime.datasets.stores.s3_signing import Signing
 
-KEPT_CONNECTIONS = 64
-"""For each server."""
-PIECE_BYTES = 1024 * 1024
+PIECE_BYTES = 96 * 1024
+"""Below the size at which ``malloc`` maps fresh memory for each."""
 
 _CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+)")
 _NOT_UNDERSTOOD = Failure(Kind.REFUSED, "the client has to ask")
-_pools: list[urllib3.PoolManager] = []
-_making = threading.Lock()
 
 
 def is_direct(url: str) -> bool:
@@ -45,33 +41,25 @@ def get(url: str, signing: Signing, offset: int, length: int, silence_s: float) 
     Args:
         silence_s: of the server, after which the attempt is over.
     """
-    pool = _pool()
     request = AWSRequest("GET", url, headers={"Range": f"bytes={offset}-{offset + length - 1}"})
     S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
     ends_s = time.monotonic() + attempt_timeout_s(length)
     try:
-        with pool.urlopen(
-            "GET",
-            url,
-            headers=dict(request.headers.items()),
-            timeout=silence_s,
-            retries=False,
-            redirect=False,
-            preload_content=False,
-            decode_content=False,
-        ) as response:
+        with getting(url, dict(request.headers.items()), silence_s) as response:
             return _taken(response, offset, length, ends_s)
-    except urllib3.exceptions.SSLError:
+    except ssl.SSLCertVerificationError:
         return _NOT_UNDERSTOOD  # the client may know other authorities
-    except urllib3.exceptions.ConnectTimeoutError:  # a refused connection too
-        return Failure(Kind.AGAIN, "nobody answers there")
-    except urllib3.exceptions.TimeoutError:
+    except TimeoutError:
         return Failure(Kind.AGAIN, "it does not answer in time")
-    except (urllib3.exceptions.HTTPError, OSError):
-        return Failure(Kind.AGAIN, "it closed the connection")
+    except ConnectionRefusedError:
+        return Failure(Kind.AGAIN, "nobody answers there")
+    except (HTTPException, OSError):
+        return Failure(Kind.AGAIN, "the connection failed")
 
 
-def announced(headers: Mapping[str, str], offset: int, length: int) -> tuple[int, int] | None:
+def announced(
+    headers: Mapping[str, str] | HTTPMessage, offset: int, length: int
+) -> tuple[int, int] | None:
     """The sizes of an answer's body and of the whole file; None if it is not the range that was asked for."""
     if told := _CONTENT_RANGE.fullmatch(headers.get("content-range", "")):
         first, last, file_bytes = map(int, told.groups())
@@ -82,9 +70,7 @@ def announced(headers: Mapping[str, str], offset: int, length: int) -> tuple[int
     return (int(size), int(size)) if is_whole else None
 
 
-def _taken(
-    response: urllib3.BaseHTTPResponse, offset: int, length: int, ends_s: float
-) -> Range | Failure:
+def _taken(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:
     if response.status == 429 or response.status >= 500:
         wait_s = asked_wait_s(response.headers.get("retry-after", ""), time.time())
         return Failure(Kind.AGAIN, f"it failed (HTTP {response.status})", wait_s)
@@ -101,21 +87,3 @@ def _taken(
         if left and time.monotonic() > ends_s:
             return Failure(Kind.AGAIN, "it is too slow")
     return Range(b"".join(pieces), sizes[1])
-
-
-def _pool() -> urllib3.PoolManager:
-    with _making:
-        if not _pools:
-            quieten()
-            authorities = os.environ.get("AWS_CA_BUNDLE") or None
-            _pools.append(urllib3.PoolManager(maxsize=KEPT_CONNECTIONS, ca_certs=authorities))
-        return _pools[0]
-
-
-def _begin_anew() -> None:
-    """A fork must not use its parent's connections."""
-    global _pools, _making
-    _pools, _making = [], threading.Lock()
-
-
-os.register_at_fork(after_in_child=_begin_anew)

@@ -1,0 +1,73 @@
+"""HTTP connections that threads take in turns. urllib3's pool would double the processor time of a range."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import ssl
+from collections import deque
+from collections.abc import Iterator, Mapping
+from functools import cache
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from urllib.parse import urlsplit
+
+KEPT_CONNECTIONS = 64
+"""For each server."""
+
+_idle: dict[tuple[str, str], deque[HTTPConnection]] = {}
+"""By scheme and host."""
+
+
+@contextlib.contextmanager
+def getting(url: str, headers: Mapping[str, str], silence_s: float) -> Iterator[HTTPResponse]:
+    """The answer to a GET; if it is read to its end, the connection is kept. Raises ``OSError`` and ``HTTPException``."""
+    scheme, host, path, _, _ = urlsplit(url)
+    idle = _idle.setdefault((scheme, host), deque())
+    try:
+        connection = idle.pop()
+        response = _ask(connection, path, headers, silence_s)
+    except (IndexError, ConnectionError, ssl.SSLError):  # servers close idle connections
+        if scheme == "https":
+            connection = HTTPSConnection(host, context=_trust(os.environ.get("AWS_CA_BUNDLE")))
+        else:
+            connection = HTTPConnection(host)
+        response = _ask(connection, path, headers, silence_s)
+    try:
+        with response:
+            yield response
+    finally:
+        if response.length == 0 and not response.will_close and len(idle) < KEPT_CONNECTIONS:
+            idle.append(connection)
+        else:
+            connection.close()
+
+
+def _ask(
+    connection: HTTPConnection, path: str, headers: Mapping[str, str], silence_s: float
+) -> HTTPResponse:
+    try:
+        connection.timeout = silence_s
+        if connection.sock is not None:
+            connection.sock.settimeout(silence_s)
+        connection.request("GET", path, headers=headers)
+        return connection.getresponse()
+    except BaseException:
+        connection.close()
+        raise
+
+
+@cache
+def _trust(authorities: str | None) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=authorities or None)
+
+
+def _close_idle() -> None:
+    """A fork must not use its parent's connections. Closing sends nothing, also with TLS."""
+    for idle in list(_idle.values()):
+        while idle:
+            idle.pop().close()
+
+
+os.register_at_fork(after_in_child=_close_idle)
+atexit.register(_close_idle)
