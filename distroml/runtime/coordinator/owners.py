@@ -96,8 +96,7 @@ def _deal(count: int, before: Generation, placement: Placement) -> tuple[int, ..
     for node, shards in _share_out(range(count), sizes, wishes).items():
         staying = [(one, heirs[had[one]]) for one in shards if had[one] in heirs]
         staying.sort(key=lambda wish: (wish[0] not in kept, wish[0] != wish[1]))
-        own_number = [(one, one) for one in shards]
-        shares = _share_out(shards, dict.fromkeys(ranks_of[node], 1), [*staying, *own_number])
+        shares = _share_out(shards, dict.fromkeys(ranks_of[node], 1), staying)
         for rank, share in shares.items():
             for shard in share:
                 owners[shard] = rank

@@ -98,7 +98,7 @@ def test_the_loss_of_one_rank_of_a_thousand_moves_one_shard_which_then_returns()
 def test_a_survivor_with_another_rank_keeps_its_shard_and_a_node_those_of_a_lost_process() -> None:
     history = History("aaaaaa")
     history.change(lost=[2])
-    assert history.now.owners == (0, 1, 2, 3, 4, 2)
+    assert history.now.owners == (0, 1, 0, 3, 4, 2)
     history = History("aabbcc")
     assert history.change(lost=[2]) == 0
 

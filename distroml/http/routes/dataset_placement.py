@@ -1,0 +1,126 @@
+"""Which host has which files of a dataset, in the cluster or in one job."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.accounts import Role
+from distroml.datasets import PinnedDataset
+from distroml.errors import Conflict, NotFound
+from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views import dataset_placement as views
+from distroml.model import Generation, Job
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.holdings import Holding
+
+MAX_FILES_PER_PAGE: Final = 1000
+
+
+class PlacementQuery(DatasetQuery, frozen=True, kw_only=True):
+    """Parameters of the placement of a dataset."""
+
+    job: (
+        Annotated[str, Meta(max_length=128, description="what the ranks of this job read")] | None
+    ) = None
+    host: Annotated[str, Meta(max_length=255, description="list this node's files")] | None = None
+    at: Annotated[int, Meta(ge=0, le=2**31, description="of its files, to pass over")] = 0
+    n: Annotated[int, Meta(ge=1, le=MAX_FILES_PER_PAGE, description="files per page")] = 100
+
+
+async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse:
+    """It follows from the log and the index, so all nodes give the same answer."""
+    job, generation = (None, None) if query.job is None else _ranks_of(call, query.job)
+    pinned = None if job is None else _pinned(call, job, query.project)
+    version = await version_of(call) if pinned is None else pinned.dataset
+    index = await call.services.datasets.index(version)
+    # A node without slots may lack numpy, and has to start all the same.
+    from distroml.runtime.datasets.holdings import placed, read_by
+
+    nodes = _nodes_of_shards(job, generation) if job and generation else ()
+    if pinned is None:
+        state = call.services.state()
+        holdings = await asyncio.to_thread(placed, index, state.roster.following(state.nodes))
+    else:
+        holdings = await asyncio.to_thread(read_by, index, pinned.lanes, nodes)
+    files, next_at = _page(holdings, index.names, query)
+    return json_response(
+        views.DatasetPlacement(
+            dataset=version.reference,
+            job_id=query.job,
+            generation=generation.number if generation else None,
+            total_files=len(index.names),
+            hosts=views.host_shares(holdings, nodes),
+            host=query.host,
+            files=files,
+            next_at=next_at,
+        )
+    )
+
+
+def _ranks_of(call: Call, job_id: str) -> tuple[Job, Generation]:
+    """A job, and the generation that trains or did so last."""
+    job = call.scope.job(job_id)
+    if job is None:
+        raise NotFound(f"There is no job '{job_id}'.", field="job")
+    if job.at_work is None:
+        raise Conflict(f"Job '{job_id}' has had no workers yet; ask again once it has started.")
+    return job, job.at_work
+
+
+def _pinned(call: Call, job: Job, project: str | None) -> PinnedDataset:
+    """The path's dataset as the job has it: a name without a version means the one that it trains on."""
+    name = call.request.match_info["name"]
+    project = project_of(call, Role.READ, project or job.project)
+    for pinned in job.datasets:
+        version = pinned.dataset
+        if version.project == project and name in (version.name, version.reference):
+            return pinned
+    names = ", ".join(one.dataset.reference for one in job.datasets) or "no registered dataset"
+    raise NotFound(
+        f"Job '{job.job_id}' of project '{job.project}' does not train on this dataset: its specification names {names}.",
+        field="job",
+    )
+
+
+def _nodes_of_shards(job: Job, generation: Generation) -> tuple[str, ...]:
+    """A script has one shard for each of the ranks that there are."""
+    members = generation.members
+    count = job.spec.resources.workers if job.spec.script is None else len(members)
+    return tuple(members[rank].node for rank in generation.owners_of(count))
+
+
+def _page(
+    holdings: Mapping[str, Holding], names: list[str], query: PlacementQuery
+) -> tuple[list[views.PlacedFile], int | None]:
+    if query.host is None:
+        return [], None
+    if query.host not in holdings:
+        why = "has no rank of this job" if query.job else "is no live node with slots"
+        raise NotFound(f"'{query.host}' {why}; leave out 'host' to list the hosts.", field="host")
+    holding, end = holdings[query.host], query.at + query.n
+    files = views.placed_files(holding, names, slice(query.at, end))
+    return files, end if end < len(holding.files) else None
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/datasets/{name}/placement",
+        name="getDatasetPlacement",
+        summary="See which host has which files of a dataset",
+        tag="datasets",
+        access=Access.READ,
+        handler=get_placement,
+        parameters=DATASET_PARAMETERS,
+        query=PlacementQuery,
+        answers=(Answer(200, "The hosts, and a page of files", views.DatasetPlacement),),
+        errors=(*READ_ERRORS, Conflict),
+    ),
+)

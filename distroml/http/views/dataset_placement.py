@@ -1,0 +1,68 @@
+"""Which host has which files of a dataset, as the API shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.holdings import Holding
+
+
+class HostShare(Struct, frozen=True, kw_only=True):
+    """What one host has of a dataset."""
+
+    node: str
+    files: int
+    size_bytes: int
+    shards: Annotated[
+        list[int], Meta(description="the logical shards of its ranks; empty without a job")
+    ]
+
+
+class PlacedFile(Struct, frozen=True, kw_only=True):
+    """One file on one host. With a job, only the chunks that are read there count."""
+
+    number: Annotated[int, Meta(description="from 0, in the order of the files' names")]
+    name: str
+    size_bytes: int
+    samples: int
+
+
+class DatasetPlacement(Struct, frozen=True, kw_only=True):
+    """The hosts of a dataset, and a page of the files of one of them."""
+
+    dataset: str
+    job_id: str | None
+    generation: Annotated[int | None, Meta(description="of the job, whose ranks are meant")]
+    total_files: int
+    hosts: Annotated[list[HostShare], Meta(description="all of them, by name")]
+    host: Annotated[str | None, Meta(description="the one whose files are listed")]
+    files: list[PlacedFile]
+    next_at: Annotated[int | None, Meta(description="'at' of the next page; null: none follows")]
+
+
+def host_shares(holdings: Mapping[str, Holding], nodes: Sequence[str]) -> list[HostShare]:
+    """``nodes`` has that of each logical shard, if there is a job."""
+    shards_of: dict[str, list[int]] = {node: [] for node in holdings}
+    for shard, node in enumerate(nodes):
+        shards_of[node].append(shard)
+    return [
+        HostShare(
+            node=node,
+            files=len(holdings[node].files),
+            size_bytes=int(holdings[node].sizes_bytes.sum()),
+            shards=shards_of[node],
+        )
+        for node in sorted(holdings)
+    ]
+
+
+def placed_files(holding: Holding, names: Sequence[str], page: slice) -> list[PlacedFile]:
+    rows = zip(*(column[page].tolist() for column in holding), strict=True)
+    return [
+        PlacedFile(number=number, name=names[number], size_bytes=size_bytes, samples=samples)
+        for number, size_bytes, samples in rows
+    ]
