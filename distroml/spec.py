@@ -374,7 +374,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             Meta(
                 max_length=MAX_COMMAND_CHARACTERS,
                 description="command of a script of your own, such as 'python train.py --lr 0.1', which each worker runs as "
-                "under torchrun; replaces entrypoint, model and dataset",
+                "under torchrun; replaces entrypoint and model, and dataset is for a registered one",
             ),
         ]
         | None

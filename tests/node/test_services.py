@@ -22,6 +22,7 @@ def services(proposer: Any, state: ClusterState) -> NodeServices:
         replicator=SimpleNamespace(caught_up=None),
         files=None,
         archive=None,
+        datasets=None,
         blobs=SimpleNamespace(disk=None),
         config=SimpleNamespace(
             name="a", allowed_hosts=(), settings=NodeSettings(), certificate=None, oidc=None
