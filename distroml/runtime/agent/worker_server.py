@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import os
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -20,19 +18,8 @@ READ_BYTES = 64 * 1024
 MAX_WRITE_BACKLOG_BYTES = 32 * 1024 * 1024
 """A worker that does not read this much is cut off (it then exits and is replaced). One that connects last is told all
 rendezvous keys at once, of which the largest jobs have 8 MiB."""
-MAX_SOCKET_PATH_BYTES = 100
-"""Linux takes 108 bytes; for a longer path a short one in the temporary directory is used."""
 
 _log = logging.getLogger(__name__)
-
-
-def socket_path(data_dir: Path, name: str = "agent") -> Path:
-    """Where the agent with this data directory listens, or its forkserver; the same after each restart."""
-    path = data_dir / f"{name}.sock"
-    if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
-        return path
-    digest = hashlib.sha256(os.fsencode(data_dir)).hexdigest()[:16]
-    return Path(tempfile.gettempdir()) / f"distroml-{os.getuid()}-{digest}-{name}.sock"
 
 
 class WorkerLink:

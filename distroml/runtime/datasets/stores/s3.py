@@ -38,6 +38,7 @@ FIRST_SILENCE_S = 2.0
 """Silence of the server after which a first attempt is over. It doubles with each that ends so."""
 RANGE_ATTEMPTS = 4
 """Then the caller hears of it, and decides how long to go on."""
+PAGE_KEYS = 1000
 SIGNING_S = 60.0
 """How long keys are used before the client is asked again; it renews them ten minutes before their end."""
 
@@ -85,7 +86,7 @@ class S3DataStore(BucketStore):
     def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
         after: dict[str, Any] = {}
         while True:
-            page = self._do("list", "list_objects_v2", Prefix=prefix, **after)
+            page = self._do("list", "list_objects_v2", Prefix=prefix, MaxKeys=PAGE_KEYS, **after)
             yield from ((one["Key"], one["Size"]) for one in page.get("Contents", ()))
             if not page.get("IsTruncated"):
                 return

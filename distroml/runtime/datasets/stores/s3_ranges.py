@@ -47,8 +47,8 @@ def get(url: str, signing: Signing, offset: int, length: int, silence_s: float) 
     try:
         with getting(url, dict(request.headers.items()), silence_s) as response:
             return _taken(response, offset, length, ends_s)
-    except ssl.SSLCertVerificationError:
-        return _NOT_UNDERSTOOD  # the client may know other authorities
+    except (ssl.SSLCertVerificationError, FileNotFoundError):
+        return _NOT_UNDERSTOOD  # the client may know other authorities, or says what is wrong
     except TimeoutError:
         return Failure(Kind.AGAIN, "it does not answer in time")
     except ConnectionRefusedError:

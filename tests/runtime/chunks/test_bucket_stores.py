@@ -1,0 +1,212 @@
+"""Buckets as stores of datasets: S3 behind a proxy that fails, the others as far as fsspec can stand in for them."""
+
+import secrets
+import socket
+import threading
+
+import fsspec
+import pytest
+from msgspec.structs import replace
+
+from distroml.errors import DataAway, DatasetChanged, InvalidDataset
+from distroml.runtime.checkpoint.stores.s3_client import Place
+from distroml.runtime.datasets.stores import connections, s3, s3_signing
+from distroml.runtime.datasets.stores.direct import DirectSupply
+from distroml.runtime.datasets.stores.fsspec_store import FsspecDataStore
+from distroml.runtime.datasets.stores.opening import open_store
+from distroml.store_urls import StoreSettings, StoreUrl
+from tests.runtime.checkpoint.object_server import (
+    ACCESS_KEY,
+    BUCKET,
+    CREDENTIALS,
+    SECRET_KEY,
+    Fault,
+)
+from tests.runtime.chunks.world import FILE, Data, fresh_url, is_range, ranges
+
+ODD = "año=2024/a b+c%20~&.txt"
+
+
+@pytest.fixture(params=["s3", "fsspec"])
+def at(request, proxy):
+    """Opens places below a fresh prefix."""
+    prefix = secrets.token_hex(8)
+    if request.param == "s3":
+        return lambda path: open_store(f"s3://{BUCKET}/{prefix}/{path}?endpoint={proxy.url}")
+    files = fsspec.filesystem("memory")
+    return lambda path: FsspecDataStore(StoreUrl("gs", BUCKET, f"{prefix}/{path}"), lambda: files)
+
+
+def test_files_are_listed_and_read_in_ranges(at):
+    store = at("data")
+    for name, data in {ODD: b"0123456789", "empty": b"", "data": b"d", "a/.git/x": b"x"}.items():
+        store.write(name, data)
+    at("data2").write("neighbour", b"n")
+
+    assert dict(store.list()) == {ODD: 10, "empty": 0, "data": 1}
+    assert store.read(ODD, 2, 3) == (b"234", 10)
+    assert store.read(ODD, 8, 100) == (b"89", 10)
+    assert store.read(ODD, 10, 1) == store.read(ODD, 0, 0) == (b"", 10)
+    assert store.read("empty", 0, 5) == (b"", 0)
+    assert store.read("data", 0, 5) == (b"d", 1)
+    with pytest.raises(DatasetChanged, match="has no file 'gone'"):
+        store.read("gone", 0, 1)
+
+
+def test_a_url_may_name_one_file(at):
+    at("data").write("train.csv", b"a,b")
+    at("data").write("train.csv.old", b"other")
+    assert dict(at("data/train.csv").list()) == {"train.csv": 3}
+    assert at("data/train.csv").read("train.csv", 0, 9) == (b"a,b", 3)
+    assert not list(at("data/train").list())
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"), [(OSError("Forbidden: no"), InvalidDataset), (TimeoutError(), DataAway)]
+)
+def test_errors_of_fsspec_are_told_apart(error, kind):
+    def connect():
+        raise error
+
+    with pytest.raises(kind, match="Cannot list gs://bucket/x"):
+        list(FsspecDataStore(StoreUrl("gs", BUCKET, "x"), connect).list())
+
+
+def test_a_listing_goes_through_all_pages(proxy, monkeypatch):
+    monkeypatch.setattr(s3, "PAGE_KEYS", 2)
+    store = open_store(fresh_url(proxy))
+    for number in range(5):
+        store.write(f"{number}.txt", b"x")
+    proxy.faults.append(Fault(lambda asked: asked.named("continuation"), answer=(503, "SlowDown")))
+    assert sorted(dict(store.list())) == [f"{number}.txt" for number in range(5)]
+
+
+def test_a_range_is_one_request_and_nothing_is_written(proxy):
+    data = Data(fresh_url(proxy))
+    proxy.forget()
+    assert DirectSupply(open_store(data.version.url)).fetch(data.spans[3]) == data.chunks[3]
+    [asked] = proxy.seen
+    assert (asked.method, asked.headers["range"]) == ("GET", "bytes=3000-3999")
+
+
+def test_a_range_has_the_signature_that_the_client_would_give_it(proxy, monkeypatch):
+    """moto checks no signature."""
+    from botocore import auth
+
+    store = open_store(fresh_url(proxy))
+    store.write(ODD, b"0123")
+    now = auth.get_current_datetime()
+    monkeypatch.setattr(auth, "get_current_datetime", lambda: now)
+    # Either way is valid for a request without a body.
+    monkeypatch.setattr(auth.S3SigV4Auth, "_should_sha256_sign_payload", lambda *_: True)
+    proxy.faults.append(Fault(is_range, answer=(400, "AuthorizationHeaderMalformed")))
+    assert store.read(ODD, 1, 2).data == b"12"
+    plain, by_client = filter(is_range, proxy.seen)
+    assert "user-agent" not in plain.headers
+    assert plain.target == by_client.target
+    assert plain.headers["authorization"] == by_client.headers["authorization"]
+
+
+def test_a_credentials_file_wins_over_the_environment(proxy, tmp_path):
+    data = Data(fresh_url(proxy))
+    (path := tmp_path / "keys").write_text(
+        "[default]\naws_access_key_id = AKIAFROMFILE\naws_secret_access_key = s\n"
+    )
+    path.chmod(0o600)
+    proxy.forget()
+    open_store(data.version.url, StoreSettings(s3_credentials_file=str(path))).read(FILE, 0, 1)
+    [asked] = proxy.seen
+    assert "Credential=AKIAFROMFILE/" in asked.headers["authorization"]
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        {"answer": (503, "SlowDown")},
+        {"answer": (403, "ExpiredToken")},
+        {"reset": "answer"},
+        {"cut": 10},
+        {"change": lambda body: bytes(len(body))},
+    ],
+)
+def test_a_failure_costs_one_more_request(proxy, harm):
+    data = Data(fresh_url(proxy))
+    proxy.faults.append(Fault(is_range, **harm))
+    assert DirectSupply(data.store).fetch(data.spans[1]) == data.chunks[1]
+    assert ranges(proxy) == 2
+
+
+@pytest.mark.parametrize("what", ["range", "listing"])
+def test_a_stalled_request_is_repeated_while_it_still_hangs(proxy, monkeypatch, what):
+    data, released, ended = Data(fresh_url(proxy)), threading.Event(), []
+    monkeypatch.setattr(s3, "FIRST_SILENCE_S", 0.2)
+    monkeypatch.setattr(proxy, "delay", lambda limit_s: ended.append(released.wait(limit_s)))
+    proxy.faults.append(fault := Fault(lambda asked: True, delay_s=15))
+    assert data.store.read(FILE, 0, 9) if what == "range" else list(data.store.list())
+    assert (fault.times, ended) == (0, [])
+    released.set()
+
+
+@pytest.mark.parametrize(
+    ("answer", "kind", "said"),
+    [
+        ((500, "InternalError"), DataAway, "HTTP 500.*Tried 4 times"),
+        ((400, "ExpiredToken"), DataAway, "have expired"),
+        ((403, "AccessDenied"), InvalidDataset, "need s3:ListBucket and s3:GetObject"),
+        ((404, "NoSuchBucket"), InvalidDataset, "the bucket does not exist"),
+    ],
+)
+def test_what_lasts_is_said_in_the_words_of_datasets(proxy, answer, kind, said):
+    proxy.faults.append(Fault(is_range, times=99, answer=answer))
+    with pytest.raises(kind, match=said) as raised:
+        open_store(fresh_url(proxy)).read(FILE, 0, 1)
+    assert raised.type is kind
+    assert FILE in raised.value.detail
+    assert not any(word in raised.value.detail for word in ("checkpoint", SECRET_KEY, "Delete"))
+
+
+def test_a_server_that_is_down_is_away(aws):
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        url = f"s3://{BUCKET}/x?endpoint=http://127.0.0.1:{deaf.getsockname()[1]}"
+        with pytest.raises(DataAway, match="nobody answers there"):
+            open_store(url).read(FILE, 0, 1)
+
+
+def test_a_connection_is_used_again_and_replaced_once_it_is_closed(proxy):
+    data = Data(fresh_url(proxy))
+    data.store.read(FILE, 0, 1)
+    kept = connections._idle["http", proxy.url.removeprefix("http://")][-1]
+    first = kept.sock
+    data.store.read(FILE, 0, 1)
+    assert kept.sock is first
+    first.shutdown(socket.SHUT_RDWR)
+    assert data.store.read(FILE, 0, 1000).data == data.chunks[0]
+
+
+@pytest.mark.parametrize(("data", "how"), [(b"x" * 8000, "bytes differ"), (b"x", "has 1 bytes")])
+def test_a_replaced_file_is_refused_by_name(proxy, data, how):
+    registered = Data(fresh_url(proxy))
+    registered.store.write(FILE, data)
+    with pytest.raises(DatasetChanged, match=f"'{FILE}' .* was replaced .*{how}"):
+        DirectSupply(registered.store).fetch(registered.spans[1])
+
+
+def test_the_short_way_is_taken_only_where_variables_say_all():
+    place = Place(endpoint="", region="eu-west-1", path_style="", profile="", credentials_file="")
+
+    def found(place, has_config=False, **more):
+        return s3_signing.of_environment(place, CREDENTIALS | more, has_config=has_config)
+
+    signing = found(place)
+    assert signing.keys.access_key == ACCESS_KEY
+    assert SECRET_KEY not in repr(signing)
+    assert [s3_signing.url_of(signing.endpoint, place, one, "k") for one in ("abc", "a.c")] == [
+        "https://abc.s3.eu-west-1.amazonaws.com/k",
+        "https://s3.eu-west-1.amazonaws.com/a.c/k",
+    ]
+    assert found(place, has_config=True) is None
+    assert found(place, AWS_USE_FIPS_ENDPOINT="true") is None
+    assert found(place, AWS_SECRET_ACCESS_KEY="") is None
+    assert found(replace(place, region="cn-north-1")) is None
+    assert found(replace(place, profile="other")) is None
