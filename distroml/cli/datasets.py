@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
@@ -133,7 +134,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
         empty="There are no datasets; 'distroml dataset add NAME PLACE' registers one.",
         right=("FILES", "SAMPLES", "SIZE"),
     )
-    for task in text.open_tasks(page["tasks"]):
+    for task in text.open_tasks(page["tasks"], datetime.now(UTC)):
         state = "is under way" if task["status"] == RUNNING else f"has failed: {task['reason']}"
         note(f"{text.DOING[task['kind']]} {task['name']} (job {task['job_id']}) {state}")
 
@@ -274,9 +275,9 @@ def placement(
     """
 
     async def work(client: AsyncClient) -> Json:
-        found = None if job is None else await find_job(client, job, project=project)
+        job_id = None if job is None else (await find_job(client, job, project=project))["job_id"]
         return await client.dataset_placement(
-            reference, project=chosen_project(project), job_id=found and found["job_id"], host=host
+            reference, project=chosen_project(project), job_id=job_id, host=host
         )
 
     page = ctx.run(work)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
 from typing import Final
 
 from distroml.cli.context import local_time
@@ -12,6 +13,7 @@ from distroml.client.sizes import size
 from distroml.dataset_tasks import progress_of
 from distroml.text.quantities import counted
 
+RECENT: Final = timedelta(days=1)
 DOING: Final = {"index": "Indexing", "verify": "Verifying", "prepare": "Preparing"}
 
 
@@ -47,10 +49,15 @@ def described(version: Json) -> Iterator[str]:
     yield from (f"Warning: {one}" for one in version.get("warnings", ()))
 
 
-def open_tasks(tasks: Sequence[Json]) -> list[Json]:
-    """Of tasks, the newest first: those under way, and failures that no later task of their kind has followed."""
+def open_tasks(tasks: Sequence[Json], now: datetime) -> list[Json]:
+    """Of tasks, the newest first: those under way, and recent failures that no later task of their kind has followed."""
     latest = {(one["project"], one["name"], one["kind"]): one for one in reversed(tasks)}
-    failed = [one for one in latest.values() if one["status"] not in (RUNNING, DONE)]
+    failed = [
+        one
+        for one in latest.values()
+        if one["status"] not in (RUNNING, DONE)
+        and now - datetime.fromisoformat(one["finished_at"]) < RECENT
+    ]
     return [*failed, *(one for one in tasks if one["status"] == RUNNING)]
 
 

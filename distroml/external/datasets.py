@@ -6,6 +6,7 @@ import os
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
+from numbers import Real
 from typing import Any
 
 import msgspec
@@ -75,16 +76,16 @@ def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, 
     return version, index
 
 
-def _weights(reference: Place | Mapping[str, float]) -> dict[Place, float]:
-    weights: dict[Any, Any] = dict(reference) if isinstance(reference, Mapping) else {reference: 1}
-    if list(weights) == ["mix"] and isinstance(weights["mix"], Mapping):  # as in a job's file
-        weights = dict(weights["mix"])
-    for one, weight in weights.items():
-        if not isinstance(one, str | os.PathLike) or not isinstance(weight, int | float):
+def _weights(reference: Any) -> dict[Place, float]:
+    if isinstance(reference, Mapping) and isinstance(reference.get("mix"), Mapping):
+        reference = reference["mix"] if len(reference) == 1 else reference  # as in a job's file
+    pairs = list(reference.items()) if isinstance(reference, Mapping) else [(reference, 1.0)]
+    for one, weight in pairs:
+        if not isinstance(one, str | os.PathLike) or not isinstance(weight, Real):
             raise InvalidRequest(
                 f"A dataset is a name, a path, a URL, or a dict of those with numbers as weights; not {reference!r}."
             )
-    return weights
+    return {one: float(weight) for one, weight in pairs}
 
 
 def _parsing(options: dict[str, Any]) -> Parsing:

@@ -18,8 +18,10 @@ class ForkedInLoop(Forked):
         await asyncio.get_running_loop().sock_recv(self.connection, 1)
 
 
-async def create_subprocess_exec(*command: str, **options: Any) -> ForkedInLoop:
-    """In the place of asyncio's, which agents use for nothing but forkservers; chaos goes by the name too."""
+async def create_subprocess_exec(*command: str, **options: Any) -> Any:
+    """In the place of asyncio's; chaos goes by the name too. Only a forkserver is given a channel."""
+    if "pass_fds" not in options:
+        return await asyncio.subprocess.create_subprocess_exec(*command, **options)
     (channel,) = options["pass_fds"]
     output = options["stdout"].fileno()
     forked = await asyncio.to_thread(fork, command, channel, output, options["env"])

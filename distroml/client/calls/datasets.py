@@ -42,6 +42,7 @@ class DatasetCalls(Calls):
 
     async def add_dataset(
         self,
+        /,
         name: str,
         place: Place,
         *,
@@ -181,7 +182,7 @@ class DatasetCalls(Calls):
             to: an empty directory or prefix for the new files; default: below those of the source.
             tell: is given lines about what goes along.
         """
-        cargo = await asyncio.to_thread(packed, tokenizer, transform, code)
+        cargo = await asyncio.to_thread(packed, tokenizer, transform, code, to)
         for line in cargo.notes:
             tell(line)
         wish = {

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,7 +29,9 @@ class Cargo(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def packed(tokenizer: Place | None, transform: str | None, code: Place | None) -> Cargo:
+def packed(
+    tokenizer: Place | None, transform: str | None, code: Place | None, to: Place | None
+) -> Cargo:
     """Pack what is needed. A transform whose module is not here is one that the nodes have installed.
 
     Raises:
@@ -38,7 +41,7 @@ def packed(tokenizer: Place | None, transform: str | None, code: Place | None) -
         raise InvalidSpec("code has no effect without a transform.", field="code")
     if code is None and transform is not None and _is_here(transform):
         code = "."
-    package = None if code is None else pack(code)
+    package = None if code is None else _without(pack(code), to)
     notes = package.notes() if package else []
     if tokenizer is None:
         return Cargo(package, notes=notes)
@@ -46,6 +49,15 @@ def packed(tokenizer: Place | None, transform: str | None, code: Place | None) -
     path = path / "tokenizer.json" if path.is_dir() else path
     package = (package or Package()).adding({TOKENIZER: _read(path)})
     return Cargo(package, TOKENIZER, _end_token(path), notes)
+
+
+def _without(package: Package, to: Place | None) -> Package:
+    """What an earlier attempt has written is no code: with it, the next one would be another preparation."""
+    if to is None:
+        return package
+    output = os.path.relpath(os.path.realpath(os.path.expanduser(to)), package.root)
+    entries = (one for one in package.tree.entries if not f"{one.path}/".startswith(f"{output}/"))
+    return replace(package, tree=trees.tree_of(entries))
 
 
 def _is_here(transform: str) -> bool:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +29,9 @@ from distroml.runtime.datasets.index import MAX_INDEX_BYTES, Index
 from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import decode_part
 from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.store_urls import parse_data_url
 from distroml.text.quantities import counted
+from distroml.trees import Entry
 
 MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
 MAX_NAMED = 10
@@ -37,7 +41,8 @@ MAX_FINDINGS = 3
 _T = TypeVar("_T")
 
 
-class Outcome(NamedTuple):
+@dataclass(frozen=True)
+class Outcome:
     url: str
     index: Index | None
     """None for ``verify``."""
@@ -51,7 +56,7 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
         InvalidDataset: the task has failed.
         StoreError: its files cannot be brought here, as for ``Blobs.bring``.
     """
-    found = {}
+    found: dict[str, Entry] = {}
     # No file of these is ever deleted, nor written again with other contents, so the order of the trees does not matter.
     for name in job.folder.trees if job.folder else ():
         entries = (await blobs.bring(name, job)).entries
@@ -64,7 +69,29 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
     files = await blobs.disk.run(
         lambda: {path: b"".join(chunks(one.blob)) for path, one in found.items()}
     )
-    return await asyncio.to_thread(outcome_from, order, files)
+    outcome = await asyncio.to_thread(outcome_from, order, files)
+    if order.kind == "prepare" and outcome.index is not None:
+        await asyncio.to_thread(check_shared, order.url, outcome.index.names, blobs.node)
+    return outcome
+
+
+def check_shared(url: str, names: Iterable[str], node: str) -> None:
+    """A source may be copied to each node's own disk. Then each has only the new files that it wrote itself.
+
+    Raises:
+        InvalidDataset: this node does not see a file that was written into a directory.
+    """
+    place = parse_data_url(url, "to")
+    for name in names if place.scheme == "file" else ():
+        try:
+            os.lstat(f"{place.place}/{name}")
+        except (FileNotFoundError, NotADirectoryError):
+            raise InvalidDataset(
+                f"{name} was written to {place.place}, and node '{node}' does not see it there. Give --to a directory "
+                "that all nodes share, or a bucket."
+            ) from None
+        except OSError:
+            return  # the project's user may have rights that the node's has not
 
 
 def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:

@@ -23,7 +23,7 @@ from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
-from distroml.runtime.registry.results import Outcome
+from distroml.runtime.registry.results import Outcome, check_shared
 from tests.runtime.dataset_jobs import ranks
 from tests.runtime.dataset_jobs.ranks import END, WORDS, Killed, Watched, document, version_of
 from tests.runtime.datasets.samples import FORMATS, number_of, write_dataset
@@ -246,3 +246,9 @@ def test_the_default_place_is_below_the_source(
     source, how = version_of(index, url), Preparation(**TOKENS)
     below = f".distroml/prepared/new-{key_of(source, how)}"
     assert preparing(source, "new", how, None).url == place.format(below)
+
+
+def test_files_on_the_disk_of_another_node_are_noticed(tmp_path: Path) -> None:
+    (tmp_path / "part-0.bin").touch()
+    with pytest.raises(InvalidDataset, match=r"part-1.bin .* node 'a' does not see it"):
+        check_shared(tmp_path.as_uri(), ["part-0.bin", "part-1.bin"], "a")
