@@ -18,7 +18,14 @@ from typing import Final
 
 import msgspec
 
-from tests.fuzz import blob_targets, link_targets, log_targets, metric_targets, runtime_targets
+from tests.fuzz import (
+    blob_targets,
+    dataset_targets,
+    link_targets,
+    log_targets,
+    metric_targets,
+    runtime_targets,
+)
 from tests.fuzz.mutate import Mutator
 from tests.fuzz.target import Target
 
@@ -29,7 +36,14 @@ MEMORY_LIMIT_BYTES: Final = 256 * 1024 * 1024
 REGRESSIONS: Final = Path(__file__).with_name("regressions")
 TARGETS: Final[dict[str, Target]] = {
     target.name: target
-    for module in (link_targets, log_targets, runtime_targets, blob_targets, metric_targets)
+    for module in (
+        link_targets,
+        log_targets,
+        runtime_targets,
+        blob_targets,
+        metric_targets,
+        dataset_targets,
+    )
     for target in module.TARGETS
 }
 

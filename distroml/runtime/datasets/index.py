@@ -35,6 +35,9 @@ MAX_LONGEST = 20
 """How many of each a summary keeps."""
 
 _PIECE_BYTES: Final = 2**20
+_ALWAYS_UNPACKED_BYTES: Final = 2**27
+_MAX_RATIO: Final = 256
+"""Hashes do not shrink, so no large index packs so well."""
 _MAX_SUM: Final = 2.0**62
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _NO_PARTS: Final = frozenset({"", ".", ".."})
@@ -200,7 +203,8 @@ def decode(data: bytes) -> Index:
     try:
         packed = unpack(data, _Packed)
         files, chunks = from_columns(packed.files, FILE_ROW), from_columns(packed.chunks, CHUNK_ROW)
-        check_tables(packed.names, files, chunks, len(packed.notes))
+        check_tables(packed.names, files, chunks, packed.notes)
+        _check_plain(packed.summary.settings)
         index = Index(packed.summary, packed.names, files, chunks, packed.notes)
         if packed.summary.format not in get_args(FormatName):
             raise ValueError(
@@ -215,13 +219,14 @@ def decode(data: bytes) -> Index:
 
 def unpack(data: bytes, kind: type[T]) -> T:
     """The index, or the part of one, in compressed bytes. Raises one of ``UNDECODABLE``."""
+    limit_bytes = min(MAX_INDEX_BYTES, max(_ALWAYS_UNPACKED_BYTES, _MAX_RATIO * len(data)))
     try:
         # Piece by piece: a frame may claim any size, and that much would be allocated at once.
         reader, plain = zstandard.ZstdDecompressor().stream_reader(data), bytearray()
         while piece := reader.read(_PIECE_BYTES):
             plain += piece
-            if len(plain) > MAX_INDEX_BYTES:
-                raise ValueError(f"it has more than {MAX_INDEX_BYTES:,} bytes")
+            if len(plain) > limit_bytes:
+                raise ValueError(f"unpacked it has more than {limit_bytes:,} bytes")
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from None
     if (found := msgspec.msgpack.decode(plain, type=_Version).format) != FORMAT:
@@ -247,15 +252,18 @@ def from_columns(columns: list[bytes], row: np.dtype[np.void]) -> NDArray[np.voi
 
 
 def check_tables(
-    names: list[str], files: NDArray[np.void], chunks: NDArray[np.void], notes: int
+    names: list[str], files: NDArray[np.void], chunks: NDArray[np.void], notes: list[dict[str, Any]]
 ) -> None:
     """Raise ``ValueError`` unless the tables fit each other, and lead to nothing but bytes of the dataset's files."""
+    _check_plain(notes)
     for name in names:
         if problem := name_problem(name):
             raise ValueError(f"the name {name[:200]!r} {problem}")
     if len(files) != len(names) or any(one >= other for one, other in pairwise(names)):
         raise ValueError("its files are not those of its names, once each and in order")
-    if not _within(files["note"], 0, notes - 1) or not _within(chunks["file"], 0, len(files) - 1):
+    if not _within(files["note"], 0, len(notes) - 1) or not _within(
+        chunks["file"], 0, len(files) - 1
+    ):
         raise ValueError("it refers to a note or a file that it does not have")
     if (np.diff(chunks["file"]) < 0).any():
         raise ValueError("its chunks are not in the order of their files")
@@ -269,6 +277,13 @@ def check_tables(
         raise ValueError("a chunk has no samples")
     if max(chunks[name].sum(dtype=np.float64) for name in ("rows", "length")) > _MAX_SUM:
         raise ValueError("it has more samples or bytes than can be counted")
+
+
+def _check_plain(value: Any) -> None:
+    try:
+        msgspec.msgpack.encode(value, order="deterministic")
+    except TypeError:
+        raise ValueError("it has values of which no digest can be made") from None
 
 
 def _within(values: NDArray[Any], lowest: Any, highest: Any) -> bool:

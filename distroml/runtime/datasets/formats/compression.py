@@ -7,7 +7,7 @@ import lzma
 import re
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import zstandard
 
@@ -92,7 +92,7 @@ def codec_of(head: bytes) -> str:
     return next((codec for codec, magic in _MAGIC.items() if magic.match(head)), "")
 
 
-def unpacked(codec: str, read: Callable[[int], Any]) -> Iterator[bytes]:
+def unpacked(codec: str, read: Callable[[int], bytes]) -> Iterator[bytes]:
     """The contents of a compressed file, piece by piece. ``read`` gives its next bytes, as a stream's does.
 
     Raises:
@@ -111,7 +111,7 @@ def unpacked(codec: str, read: Callable[[int], Any]) -> Iterator[bytes]:
             size_bytes += len(piece)
             if size_bytes > MAX_UNPACKED_BYTES:
                 raise Damaged(
-                    f"unpacked it has more than {MAX_UNPACKED_BYTES:,} bytes, which a worker would have to hold at "
+                    f"unpacked it has more than {MAX_UNPACKED_BYTES:,} bytes, too many to hold at "
                     "once; store it unpacked, or as several files"
                 )
             yield piece

@@ -5,6 +5,7 @@ Python's ``csv`` reads the rows, ``csv_layout`` finds delimiter and header, and 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Final
 
@@ -12,7 +13,14 @@ from distroml.datasets import Parsing
 from distroml.runtime.datasets.formats import csv_layout, csv_values
 from distroml.runtime.datasets.formats.csv_layout import Dialect, Layout, Record, filled
 from distroml.runtime.datasets.formats.encodings import is_utf8
-from distroml.runtime.datasets.formats.interface import BrokenSample, Chunk, Rows, Sample, Scanned
+from distroml.runtime.datasets.formats.interface import (
+    BrokenFile,
+    BrokenSample,
+    Chunk,
+    Rows,
+    Sample,
+    Scanned,
+)
 from distroml.runtime.datasets.formats.lines import (
     BLANK,
     HEAD_BYTES,
@@ -24,7 +32,11 @@ from distroml.runtime.datasets.formats.lines import (
 )
 from distroml.runtime.datasets.index import Field
 
+MAX_SWALLOWED_LINES = 5_000_000
+"""Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""
+
 _LINES_TO_TELL: Final = 50
+_TOTAL: Final = re.compile(r"(?:(?:grand )?total[es]?|sum(?:me)?|gesamt):?", re.IGNORECASE)
 
 
 class Csv(LineFormat):
@@ -138,6 +150,9 @@ class _Scan:
         self._width = len(layout.columns)
         self._needed = filled(layout.header) or self._width
         """A row may lack the cells below empty ones at the header's end."""
+        self._swallowed = 0
+        self._last = (0, "")
+        """Line and first cell of the last sample so far."""
 
     def run(self) -> Scanned:
         cutter, size_bytes = self._cutter, self._cutter.parsing.chunk_bytes
@@ -171,6 +186,8 @@ class _Scan:
                 sizes.append(len(data))
         for column, values in zip(self._columns, zip(*rows, strict=False), strict=False):
             column.see(values, numbers)
+        if rows:
+            self._last = (numbers[-1], rows[-1][0])
         if end:
             cutter.cut(end, sizes)
         return end > 0
@@ -181,7 +198,7 @@ class _Scan:
         while first < len(lines):
             for record in csv_layout.records(texts, self._layout.dialect, first):
                 if record.lines > 1 and not self._fits(record.cells):
-                    yield record._replace(lines=1)
+                    yield record._replace(lines=1, swallowed=record.lines - 1)
                     first = record.first + 1
                     break
                 yield record
@@ -203,13 +220,16 @@ class _Scan:
         reason = (not is_sound and cutter.why_no_text(data)) or record.problem
         if not reason and not self._fits(cells):
             reason = (
-                f"it has {len(cells)} values, and the table {self._width} columns (if the table is misunderstood, "
+                f"the table has {self._width} columns, and this row {len(cells)} (if the table is misunderstood, "
                 "give --delimiter or --header-line)"
             )
         if not reason and cells == self._layout.header and self._width > 1:
             reason = "it repeats the header"
         if reason:
             cutter.leave_out(record.first, reason, record.lines)
+            self._swallowed += record.swallowed
+            if self._swallowed > MAX_SWALLOWED_LINES + cutter.line:
+                raise BrokenFile(cutter.name, "too many of its quotes are not closed")
         return not reason
 
     def _scanned(self) -> Scanned:
@@ -229,6 +249,11 @@ class _Scan:
             scanned.warnings.append(
                 f"{cutter.name}: the table begins in line {layout.titles + 1}, and what is above is passed over as its "
                 "title. If that is wrong, give --header-line or --delimiter."
+            )
+        if _TOTAL.fullmatch(self._last[1].strip()):
+            scanned.warnings.append(
+                f"{cutter.name}, line {self._last[0]}: the last row looks like a total, and is a sample like the "
+                "others. Remove it if it is none."
             )
         scanned.warnings += [f"{cutter.name}, {told}" for one in columns for told in one.warnings]
         return scanned

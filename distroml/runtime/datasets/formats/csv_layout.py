@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.csv_values import MISSING
 
 MAX_RECORD_BYTES = 2**24
 """A quote that is not closed within so many bytes never is."""
@@ -41,6 +42,8 @@ class Record(NamedTuple):
     problem: str = ""
     is_open: bool = False
     """The lines ended within its quotes."""
+    swallowed: int = 0
+    """Lines that were read as a part of it, until it turned out to be broken."""
 
 
 class Layout(NamedTuple):
@@ -89,7 +92,7 @@ def records(lines: list[str], dialect: Dialect, first: int = 0) -> Iterator[Reco
                 if is_open
                 else "its quotes are not in pairs around whole values"
             )
-            yield Record(first, 1, [], problem, is_open)
+            yield Record(first, 1, [], problem, is_open, place - first - 1)
             first = place = first + 1
 
 
@@ -176,17 +179,29 @@ def _below_titles(top: list[Record]) -> Record:
     gap = max(
         (one.first for one in top if one.first < start.first and not filled(one.cells)), default=-1
     )
-    for record, following in pairwise(rows):
+    for place, (record, following) in enumerate(pairwise(rows)):
         count = filled(record.cells)
         is_comment = bool(count) and record.cells[0].startswith("# ")
         is_title = (
             (is_comment and (count != full or not _number_in(following.cells)))
             or (2 * count <= full and not record.problem)
             or (record.first < gap and is_header)
+            or _names_groups(record, following, rows[place + 2 : place + 3])
         )
         if not is_title:
             return record
     return rows[-1]
+
+
+def _names_groups(record: Record, following: Record, third: list[Record]) -> bool:
+    """Whether a record is the upper row of a header, in which one cell stands above several columns."""
+    return (
+        "" in record.cells[1:]
+        and len(record.cells) == len(following.cells)
+        and MISSING.isdisjoint(following.cells)
+        and not _number_in(following.cells)
+        and any(_number_in(one.cells) for one in third)
+    )
 
 
 def _number_in(header: list[str]) -> str:

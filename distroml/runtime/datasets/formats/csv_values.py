@@ -20,7 +20,8 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.index import Field
 
 MISSING: Final = frozenset(
-    {"", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?"}
+    {"", "NA", "N/A", "n/a", "NULL", "null", "None", "\\N", "-", "?"}
+    | {"#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "#NAME?", "#NULL!"}
 )
 """In a column of numbers or of true and false, these are None. In one of text they are text."""
 

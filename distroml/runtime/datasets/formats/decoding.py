@@ -7,16 +7,21 @@ note keeps these **inner cuts**, so no format needs to know of compression.
 from __future__ import annotations
 
 import io
-from bisect import bisect_right
 from dataclasses import replace
-from itertools import accumulate
 from typing import Any, Final
 
 import numpy as np
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import compression
-from distroml.runtime.datasets.formats.interface import Chunk, Cut, Format, Rows, Sample, Scanned
+from distroml.runtime.datasets.formats.interface import (
+    Chunk,
+    Cut,
+    Format,
+    Joined,
+    Rows,
+    Scanned,
+)
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.index import Index
 
@@ -25,7 +30,11 @@ _PACKED: Final = "packed"
 
 
 def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
-    """The samples of a chunk, from the verified bytes of its span and of its file's shared span."""
+    """The samples of a chunk, from the verified bytes of its span and of its file's shared span.
+
+    Raises:
+        InvalidDataset: they are not what the index says.
+    """
     file, offset, _, rows, detail, _ = index.chunks[chunk].item()
     file_bytes, note, *_ = index.files[file].item()
     summary = index.summary
@@ -41,7 +50,17 @@ def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
         settings=summary.settings,
     )
     format = format_named(summary.format)
-    return _unpacked_rows(format, whole) if _PACKED in whole.note else format.decode(whole)
+    try:
+        if _PACKED in whole.note:
+            return _unpacked_rows(format, whole)
+        return format.decode(whole)
+    except compression.Damaged as error:
+        raise InvalidDataset(f"{whole.file}: {error}.") from None
+    # An index need not be trusted, and only the format knows what its notes mean.
+    except (LookupError, TypeError, ValueError) as error:
+        raise InvalidDataset(
+            f"{whole.file} cannot be read as its index says ({error!r}). Register the files again."
+        ) from error
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
@@ -62,10 +81,7 @@ def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -
 
 def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
     packed, plain = chunk.note[_PACKED], io.BytesIO()
-    try:
-        plain.writelines(compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read))
-    except compression.Damaged as error:
-        raise InvalidDataset(f"{chunk.file}: {error}.") from None
+    plain.writelines(compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read))
     data = plain.getvalue()
     offset, length = packed.get("shared", (0, 0))
     chunk = replace(chunk, data=data, file_bytes=len(data), shared=data[offset : offset + length])
@@ -78,20 +94,4 @@ def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
         )
         for at, size, rows, detail in cuts
     ]
-    return _Joined(parts, [rows for _, _, rows, _ in cuts])
-
-
-class _Joined:
-    """The samples of several inner cuts."""
-
-    def __init__(self, parts: list[Rows], rows: list[int]) -> None:
-        self._parts = parts
-        self._firsts = [0, *accumulate(rows[:-1])]
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(part.size_bytes for part in self._parts)
-
-    def __getitem__(self, row: int, /) -> Sample:
-        part = bisect_right(self._firsts, row) - 1
-        return self._parts[part][row - self._firsts[part]]
+    return Joined(parts, [rows for _, _, rows, _ in cuts])

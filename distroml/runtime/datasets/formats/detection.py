@@ -19,21 +19,38 @@ SUFFIXES: Final = {
     "webdataset": (".tar", ".tgz"),
     "mds": (".mds",),
     "tokens": (".bin", ".npy"),
-    "images": (".jpg", ".jpeg", ".png", ".gif", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"),
+    "images": (
+        ".jpg",
+        ".jpeg",
+        ".png",
+        ".gif",
+        ".bmp",
+        ".webp",
+        ".tif",
+        ".tiff",
+        ".ppm",
+        ".pgm",
+        ".pbm",
+        ".pnm",
+        ".jfif",
+        ".avif",
+        ".jp2",
+    ),
 }
 MANIFESTS: Final = {
     "arrow": ("state.json", "dataset_info.json", "dataset_dict.json"),
     "mds": ("index.json",),
-    "tokens": ("tokens.json",),
+    "tokens": ("tokens.json", ".idx"),
+    "parquet": ("00000000000000000000.json", "_last_checkpoint"),  # of a Delta table
 }
-"""Files that hold no samples, and that a format reads to learn about those that do."""
+"""Names or suffixes of files that hold no samples, and that a format reads to learn about those that do."""
 OF_LINES: Final = ("jsonl", "text", "csv")
 
 _FORMAT_OF_SUFFIX: Final = {one: name for name, some in SUFFIXES.items() for one in some}
 _MAGIC: Final = {
     "parquet": re.compile(rb"PAR1[\x00-\x1f]"),
     "arrow": re.compile(rb"ARROW1\0\0|\xff\xff\xff\xff..\0\0\x10\0\0\0", re.DOTALL),
-    "webdataset": re.compile(rb".{257}ustar(?:\00{2}|\0| {2}\0)", re.DOTALL),
+    "webdataset": re.compile(rb".{257}ustar(?:  )?\0", re.DOTALL),
     "tokens": re.compile(rb"\x93NUMPY"),
     "images": re.compile(
         rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]|GIF8[79]a.{0,8}\0|RIFF....WEBP", re.DOTALL

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from distroml.datasets import Parsing
@@ -108,6 +110,22 @@ class Rows(Protocol):
         ...
 
     def __getitem__(self, row: int, /) -> Sample: ...
+
+
+class Joined:
+    """The samples of several parts, each with so many ``rows``, one after the other."""
+
+    def __init__(self, parts: list[Rows], rows: list[int]) -> None:
+        self._parts = parts
+        self._firsts = [0, *accumulate(rows[:-1])]
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(part.size_bytes for part in self._parts)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        part = bisect_right(self._firsts, row) - 1
+        return self._parts[part][row - self._firsts[part]]
 
 
 class Format(Protocol):

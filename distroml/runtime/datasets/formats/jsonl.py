@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import os
 from collections.abc import Iterable, Sequence
 from typing import Any, BinaryIO, Final
 
@@ -202,13 +203,13 @@ def _why_no_sample(value: Any) -> str:
 
 def _scan_array(cutter: Cutter) -> Scanned:
     name = cutter.name
-    cutter.stream.seek(0)
-    stored = cutter.stream.read(MAX_ARRAY_BYTES + 1)
-    if len(stored) > MAX_ARRAY_BYTES:
+    if (size_bytes := cutter.stream.seek(0, os.SEEK_END)) > MAX_ARRAY_BYTES:
         raise BrokenFile(
             name,
             f"it is one JSON array of more than {MAX_ARRAY_BYTES:,} bytes; `jq -c '.[]'` makes JSON Lines of it",
         )
+    cutter.stream.seek(0)
+    stored = cutter.stream.read(size_bytes)
     try:
         items = _items(cutter.as_utf8(stored))
     except UNDECODABLE as error:

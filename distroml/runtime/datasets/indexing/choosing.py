@@ -111,6 +111,13 @@ def _only_format(groups: dict[str, list[Listed]]) -> str:
     known = {format: files for format, files in groups.items() if format}
     filled = {name: files for name, files in known.items() if any(one.size_bytes for one in files)}
     known = filled or known
+    if "images" in known:  # captions and labels, as Hugging Face has them beside images
+        known = {
+            name: files
+            for name, files in known.items()
+            if name == "images"
+            or not all(posixpath.basename(one.name).startswith("metadata.") for one in files)
+        }
     if len(known) == 1:
         return next(iter(known))
     if known:
@@ -128,7 +135,8 @@ def _only_format(groups: dict[str, list[Listed]]) -> str:
 
 def manifests(files: Iterable[Listed], format: str) -> list[str]:
     names = detection.MANIFESTS.get(format, ())
-    return [file.name for file in files if posixpath.basename(file.name) in names]
+    ends = tuple(name if name.startswith(".") else f"/{name}" for name in names)
+    return [file.name for file in files if file.name.endswith(ends) or file.name in names]
 
 
 def twins(files: Sequence[Listed]) -> list[Listed]:

@@ -13,7 +13,14 @@ from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats.known import format_named
-from distroml.runtime.datasets.index import CHUNK_ROW, FILE_ROW, Field, Index, Summary
+from distroml.runtime.datasets.index import (
+    CHUNK_ROW,
+    FILE_ROW,
+    MAX_INDEX_BYTES,
+    Field,
+    Index,
+    Summary,
+)
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.parts import Long, Notes, Part, Remarks
 from distroml.runtime.datasets.indexing.planning import Plan
@@ -29,7 +36,7 @@ def merge(plan: Plan, parts: Iterable[Part]) -> Index:
     numbers = {name: number for number, name in enumerate(names)}
     files, pieces = np.zeros(len(names), FILE_ROW), [np.zeros(0, CHUNK_ROW)]
     scans = np.zeros(len(names), np.int64)
-    notes, remarks = Notes(), Remarks()
+    notes, remarks, size_bytes = Notes(), Remarks(), 0
     for part in parts:
         places = _places(part, numbers)
         scans[places] += 1
@@ -39,6 +46,11 @@ def merge(plan: Plan, parts: Iterable[Part]) -> Index:
         pieces.append(part.chunks.copy())
         pieces[-1]["file"] = places[part.chunks["file"]]
         remarks.add(part.remarks)
+        if (size_bytes := size_bytes + part.chunks.nbytes) > MAX_INDEX_BYTES // 2:
+            raise InvalidDataset(
+                f"The dataset has more than {size_bytes // CHUNK_ROW.itemsize:,} chunks, too many for one index. "
+                "Register it with larger chunks, or in parts that a job mixes."
+            )
     _check_whole(plan, files, scans)
     chunks = np.concatenate(pieces)
     pieces.clear()

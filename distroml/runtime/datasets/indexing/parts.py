@@ -152,7 +152,7 @@ def decode_part(data: bytes) -> Part:
         packed = index.unpack(data, _Packed)
         files = index.from_columns(packed.files, index.FILE_ROW)
         chunks = index.from_columns(packed.chunks, index.CHUNK_ROW)
-        index.check_tables(packed.names, files, chunks, len(packed.notes))
+        index.check_tables(packed.names, files, chunks, packed.notes)
         part = Part(packed.names, files, chunks, packed.notes, packed.remarks)
         _check_remarks(part)
     except UNDECODABLE as error:

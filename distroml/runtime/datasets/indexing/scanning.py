@@ -8,7 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, BinaryIO, Final, cast
+from typing import BinaryIO, Final, cast
 
 from blake3 import blake3
 
@@ -17,6 +17,7 @@ from distroml.runtime.datasets.formats import compression, detection
 from distroml.runtime.datasets.formats.decoding import as_one_chunk
 from distroml.runtime.datasets.formats.interface import BrokenFile, Cut, Scanned
 from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import HASH_BYTES
 from distroml.runtime.datasets.indexing.parts import Part, part_of
 from distroml.runtime.datasets.indexing.planning import Plan
@@ -32,7 +33,6 @@ PROGRESS_INTERVAL_S = 1.0
 
 _IN_MEMORY_BYTES: Final = 2**26
 """A file that is larger when it is unpacked goes to a temporary one."""
-_HEAD_BYTES: Final = 2**16
 
 Progress = Callable[[int, int], None]
 """Is told how many files and bytes of a scan are done. What it raises ends the scan."""
@@ -117,12 +117,12 @@ def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFile) -
 
 
 def _scan_stored(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> Scanned:
-    codec = compression.codec_of(stream.read(_HEAD_BYTES))
+    codec = compression.codec_of(stream.read(HEAD_BYTES))
     if not codec:
         return _scan_plain(plan, parsing, file.name, stream)
     hasher = blake3()
 
-    def read(size_bytes: int) -> Any:
+    def read(size_bytes: int) -> bytes:
         data = stream.read(size_bytes)
         hasher.update(data)
         return data
@@ -134,9 +134,8 @@ def _scan_stored(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -
                 plain.write(piece)
         except compression.Damaged as error:
             if plan.format == "tokens" and file.name.endswith(".bin") and not plain.tell():
-                return _scan_plain(
-                    plan, parsing, file.name, stream
-                )  # tokens can begin with any bytes
+                # Tokens can begin with any bytes.
+                return _scan_plain(plan, parsing, file.name, stream)
             raise BrokenFile(file.name, str(error)) from None
         unpacked_bytes = plain.tell()
         inner = _scan_plain(plan, parsing, file.name, cast(BinaryIO, plain))
@@ -146,7 +145,7 @@ def _scan_stored(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -
 
 def _scan_plain(plan: Plan, parsing: Parsing, name: str, stream: BinaryIO) -> Scanned:
     stream.seek(0)
-    head = stream.read(_HEAD_BYTES)
+    head = stream.read(HEAD_BYTES)
     if not head:
         return Scanned()
     if problem := detection.problem_of(head, plan.format):

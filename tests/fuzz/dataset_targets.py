@@ -1,0 +1,118 @@
+"""The index of a dataset, its parts, and files of lines."""
+
+from __future__ import annotations
+
+import functools
+import gzip
+import io
+import posixpath
+from collections.abc import Iterator
+from typing import Final
+
+import zstandard
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets import index
+from distroml.runtime.datasets.formats.interface import Chunk
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.indexing.merging import merge
+from distroml.runtime.datasets.indexing.parts import Part, decode_part, encode_part
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.indexing.scanning import scan
+from distroml.runtime.datasets.stores.interface import Listed, Range
+from tests.fuzz.target import Target, caught
+
+_FILES: Final = {
+    "a.csv": b'Title\n\nid;text;price\n1;"a\nb";1.234,5\nbroken\n2;caf\xe9;7\n',
+    "b/.../c.csv": gzip.compress("price,id,text\r\n0.5,3,c".encode("utf-16"), mtime=0),
+}
+_PARSING: Final = Parsing(on_error="skip", chunk_bytes=256)
+_PLAN: Final = Plan(format="csv", files=[Listed(name, len(data)) for name, data in _FILES.items()])
+
+
+class _Store:
+    url = "memory"
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        return Range(_FILES[name][offset : offset + length], len(_FILES[name]))
+
+
+@functools.cache
+def _part() -> Part:
+    return scan(_Store(), _PLAN, _PLAN.files, _PARSING)
+
+
+def _assert_sound(found: index.Index) -> None:
+    assert index.decode(index.encode(found)).digest == found.digest
+    for span in map(found.span, range(len(found.chunks))):
+        assert posixpath.normpath(f"/data/{span.file}") == f"/data/{span.file}"
+        assert 0 <= span.offset <= span.offset + span.length <= span.file_bytes
+    for sample in found.summary.longest:
+        assert found.place_of(sample)[1] >= 0
+
+
+def dataset_index(data: bytes) -> None:
+    """No chunk is outside of its file, and no file outside of the dataset. Inputs are what the compression holds."""
+    if found := caught(index.decode, zstandard.compress(data), InvalidDataset):
+        _assert_sound(found)
+
+
+def dataset_part(data: bytes) -> None:
+    """A part is refused, or makes a sound index."""
+    merged = caught(
+        lambda one: merge(_PLAN, [decode_part(one)]), zstandard.compress(data), InvalidDataset
+    )
+    if merged:
+        _assert_sound(merged)
+
+
+def dataset_lines(data: bytes) -> None:
+    """Each sample that the scan of a file has counted can be read."""
+    format = format_named(("csv", "jsonl", "text")[len(data) % 3])
+    try:
+        scanned = format.scan("a", io.BytesIO(data), _PARSING, {})
+        fields, settings = format.settle({}, {scanned.fields: "a"})
+    except InvalidDataset:
+        return
+    for cut in scanned.cuts:
+        stored = data[cut.offset : cut.offset + cut.length]
+        assert index.hash_of(stored) == cut.hash
+        rows = format.decode(
+            Chunk(
+                stored,
+                "a",
+                len(data),
+                cut.offset,
+                cut.rows,
+                cut.detail,
+                b"",
+                scanned.note,
+                settings,
+            )
+        )
+        assert all(len(rows[row]) <= len(fields) for row in range(cut.rows))
+
+
+def _lines() -> Iterator[bytes]:
+    objects = '{"a": [NaN], "b": "é"}\r\n\n' * 12
+    for data in (
+        _FILES["a.csv"] * 6,
+        b'a\tb\n"c\t1\n',
+        objects.encode("utf-16"),
+        objects.encode(),
+        b'[{"a": 1},\n2]',
+    ):
+        yield from (data + b"\n" * more for more in range(3))
+
+
+TARGETS: Final = (
+    Target(
+        "dataset_index",
+        dataset_index,
+        lambda: [zstandard.decompress(index.encode(merge(_PLAN, [_part()])))],
+        1,
+    ),
+    Target("dataset_part", dataset_part, lambda: [zstandard.decompress(encode_part(_part()))], 1),
+    Target("dataset_lines", dataset_lines, lambda: list(_lines()), 1),
+)
