@@ -6,7 +6,7 @@ import io
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from typing import Any, BinaryIO
 
 import pyarrow as pa
@@ -17,7 +17,7 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import columns, tables
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
-from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
+from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
 
 _MAGIC = b"PAR1"
@@ -56,57 +56,47 @@ class Parquet:
         is_small = len(chunk.shared) <= _MAX_REMEMBERED_FOOTER_BYTES
         footer = (_remembered_footer if is_small else _Footer)(chunk.shared)
         first = bisect_left(footer.first_rows, chunk.detail)
-        groups = footer.groups_before(first, chunk.offset + len(chunk.data))
-        window = _Window(chunk.data, chunk.offset, chunk.file_bytes)
-        return tables.rows_of(footer.read(groups, window), chunk)
+        data, offset = memoryview(chunk.data), chunk.offset
+        file = footer.open(_Window(lambda a, b: data[a - offset : b - offset], chunk.file_bytes))
+        groups = takewhile(
+            lambda number: footer.end_of(number) <= offset + len(data), footer.groups[first:]
+        )
+        # One by one, since pyarrow cannot read several at once where lists or structs hold dictionaries.
+        parts = [file.read_row_group(number, use_threads=False) for number in groups]
+        return tables.rows_of(pa.concat_tables(parts), chunk)
 
 
 class _Footer:
-    """The row groups of a file that are not empty, in their order, which is that of their bytes."""
-
     def __init__(self, data: bytes) -> None:
-        self._metadata = pq.read_metadata(pa.BufferReader(_MAGIC + data))
-        rows = [
-            self._metadata.row_group(at).num_rows for at in range(self._metadata.num_row_groups)
-        ]
-        self._numbers = [number for number, count in enumerate(rows) if count > 0]
-        self.first_rows = list(accumulate((rows[number] for number in self._numbers), initial=0))
+        self._metadata = metadata = pq.read_metadata(pa.BufferReader(_MAGIC + data))
+        self.rows = [metadata.row_group(one).num_rows for one in range(metadata.num_row_groups)]
+        self.groups = [number for number, count in enumerate(self.rows) if count]
+        """The numbers of the row groups that are not empty."""
+        self.first_rows = list(accumulate(filter(None, self.rows), initial=0))
 
-    def __len__(self) -> int:
-        return len(self._numbers)
+    def end_of(self, number: int) -> int:
+        """Only for a row group that was once read: here pyarrow aborts the process over a damaged footer."""
+        row_group = self._metadata.row_group(number)
+        return max(
+            min(filter(None, (one.dictionary_page_offset, one.data_page_offset)), default=0)
+            + int(one.total_compressed_size)
+            for one in map(row_group.column, range(row_group.num_columns))
+        )
 
-    def bounds(self, group: int) -> tuple[int, int]:
-        """Where its bytes begin and end."""
-        row_group = self._metadata.row_group(self._numbers[group])
-        begins, ends = [], []
-        for column in map(row_group.column, range(row_group.num_columns)):
-            # A column may have a dictionary and no page of data, or the other way round.
-            offsets = (column.dictionary_page_offset, column.data_page_offset)
-            begins.append(min(filter(None, offsets), default=0))
-            ends.append(begins[-1] + column.total_compressed_size)
-        return min(begins), max(ends)
-
-    def groups_before(self, first: int, end: int) -> range:
-        last = first
-        while last < len(self) and self.bounds(last)[1] <= end:
-            last += 1
-        return range(first, last)
-
-    def read(self, groups: range, window: _Window) -> pa.Table:
-        file = pq.ParquetFile(
+    def open(self, window: _Window) -> pq.ParquetFile:
+        return pq.ParquetFile(
             window, metadata=self._metadata, pre_buffer=False, page_checksum_verification=True
         )
-        return file.read_row_groups([self._numbers[one] for one in groups], use_threads=False)
 
 
 _remembered_footer = lru_cache(_REMEMBERED_FOOTERS)(_Footer)
 
 
 class _Window(io.RawIOBase):
-    """A file of which only one chunk is here."""
+    """A file of which only a part is here; ``between`` gives the bytes between two offsets."""
 
-    def __init__(self, data: bytes, offset: int, file_bytes: int) -> None:
-        self._data, self._offset, self._file_bytes = memoryview(data), offset, file_bytes
+    def __init__(self, between: Callable[[int, int], bytes | memoryview], file_bytes: int) -> None:
+        self._between, self._file_bytes = between, file_bytes
         self._position = 0
 
     def readable(self) -> bool:
@@ -117,9 +107,8 @@ class _Window(io.RawIOBase):
         return self._position
 
     def read(self, size: int = -1) -> Any:
-        begin = self._position - self._offset
+        found = self._between(self._position, self._position + size)
         self._position += size
-        found = self._data[begin : begin + size]
         # Past columns that early versions of parquet-mr wrote, pyarrow asks for a few more bytes than they have.
         return found if len(found) == size else bytes(found).ljust(size, b"\0")
 
@@ -127,33 +116,29 @@ class _Window(io.RawIOBase):
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
     offset, data = _tail(stream, size_bytes)
     tally.share(offset, data)
+    tape, end = Tape(stream, offset), 0
     try:
         footer = _Footer(data)
-        bounds = [footer.bounds(group) for group in range(len(footer))]
+        file = footer.open(_Window(tape.read, size_bytes))
     except columns.UNREADABLE as error:
         raise Broken(f"its footer is damaged ({error})") from None
-    borders = [len(_MAGIC), *(border for pair in bounds for border in pair), offset]
-    if borders != sorted(borders):
-        raise Broken("its footer names row groups that overlap or lie outside of the file")
-    first = 0
-    for last, (_, end) in enumerate(bounds, 1):
-        begin = bounds[first][0]
-        if last == len(bounds) or bounds[last][1] - begin > tally.chunk_bytes:
-            data = read_exactly(stream, begin, end - begin)
-            tables.count(
-                _table(footer, range(first, last), _Window(data, begin, size_bytes)), tally
-            )
-            tally.cut(begin, data)
-            first = last
+    for number in footer.groups:
+        tables.count(_row_group(file, number, footer.rows[number]), tally)
+        before, end = end, footer.end_of(number)
+        if not before < end <= offset:
+            raise Broken("its row groups overlap, or are out of order")
+        if end - tape.start >= tally.chunk_bytes:
+            tape.cut(end, tally)
+    tape.cut(end, tally)
 
 
-def _table(footer: _Footer, groups: range, window: _Window) -> pa.Table:
+def _row_group(file: pq.ParquetFile, number: int, rows: int) -> pa.Table:
     try:
-        table = footer.read(groups, window)
+        table = file.read_row_group(number, use_threads=False)
     except columns.UNREADABLE as error:
-        raise Broken(f"its row group {groups[0]} cannot be read ({error})") from None
-    if table.num_rows != footer.first_rows[groups.stop] - footer.first_rows[groups.start]:
-        raise Broken(f"its row group {groups[0]} has not as many rows as the footer says")
+        raise Broken(f"its row group {number} cannot be read ({error})") from None
+    if not table.num_columns or table.num_rows != rows:
+        raise Broken(f"its row group {number} has not the values that the footer names")
     return table
 
 

@@ -81,6 +81,28 @@ class Tally:
         return self.found
 
 
+class Tape:
+    """Reads a stream once from front to back, and keeps what was read since the last cut."""
+
+    def __init__(self, stream: BinaryIO, size_bytes: int) -> None:
+        self._stream, self._size_bytes = stream, size_bytes
+        self._kept = bytearray()
+        self.start = 0
+
+    def read(self, begin: int, end: int) -> bytes:
+        if begin < self.start:
+            raise Broken("its parts overlap, or are out of order")
+        have = self.start + len(self._kept)
+        if (missing := min(end, self._size_bytes) - have) > 0:
+            self._kept += read_exactly(self._stream, have, missing)
+        return bytes(memoryview(self._kept)[begin - self.start : end - self.start])
+
+    def cut(self, end: int, tally: Tally) -> None:
+        tally.cut(self.start, self.read(self.start, end))
+        del self._kept[: end - self.start]
+        self.start = end
+
+
 def scan_with(
     walk: Callable[[Tally, int], None], name: str, stream: BinaryIO, parsing: Parsing
 ) -> Scanned:

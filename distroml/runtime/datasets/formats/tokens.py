@@ -26,7 +26,7 @@ from distroml.runtime.datasets.formats.interface import (
 )
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
-from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.index import Field, Finding
 
 DESCRIPTION = "tokens.json"
 DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
@@ -162,7 +162,10 @@ def _walk(
         _check_ids(np.frombuffer(data, layout.dtype), first * width, settings["vocabulary"])
         tally.keep_alike(rows, sample_bytes)
         tally.cut(offset, data)
-    if rest:
+    if not samples:
+        reason = f"its {rest:,} tokens do not fill a sample of {width:,}"
+        tally.found.findings.append(Finding(name, 0, reason))
+    elif rest:
         tally.found.warnings.append(
             f"The last {rest:,} tokens of {name} do not fill a sample of {width:,}, and are not read."
         )

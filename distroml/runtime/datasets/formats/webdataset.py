@@ -21,7 +21,7 @@ from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import (
     Broken,
     Tally,
-    read_exactly,
+    Tape,
     scan_with,
     without_left_out,
 )
@@ -110,28 +110,8 @@ def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:
         yield key, found
 
 
-class _Tape:
-    """Reads a stream once from front to back, and keeps what was read since the last cut."""
-
-    def __init__(self, stream: BinaryIO, size_bytes: int) -> None:
-        self._stream, self._size_bytes = stream, size_bytes
-        self._kept = bytearray()
-        self.start = 0
-
-    def read(self, begin: int, end: int) -> bytes:
-        have = self.start + len(self._kept)
-        if (missing := min(end, self._size_bytes) - have) > 0:
-            self._kept += read_exactly(self._stream, have, missing)
-        return bytes(memoryview(self._kept)[begin - self.start : end - self.start])
-
-    def cut(self, end: int, tally: Tally) -> None:
-        tally.cut(self.start, self.read(self.start, end))
-        del self._kept[: end - self.start]
-        self.start = end
-
-
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
-    tape, end = _Tape(stream, size_bytes), 0
+    tape, end = Tape(stream, size_bytes), 0
     seen: dict[bytes, frozenset[str]] = {}
     kinds: dict[frozenset[str], frozenset[str]] = {}
     extensions: set[str] = set()
@@ -179,7 +159,7 @@ def _refuse_scattered(key: bytes, before: frozenset[str] | None, now: frozenset[
         )
 
 
-def _problem(group: _Group, tape: _Tape) -> str:
+def _problem(group: _Group, tape: Tape) -> str:
     """Why a sample could not be decoded, or nothing."""
     key, members = group
     names: set[str] = set()

@@ -1,0 +1,301 @@
+"""Parquet and Arrow, and what Hugging Face makes of them."""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import json
+import struct
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.arrow_framing import blocks_of
+from tests.runtime.datasets.indexed import index_of, samples_of, types_of
+from tests.runtime.datasets.samples import image_bytes
+
+Write = Callable[..., None]
+WORDS = pa.table({"word": pa.array([f"w{n % 7}" for n in range(90)]).dictionary_encode()})
+NOON = datetime.datetime(2024, 2, 29, 12)
+
+
+def write_parquet(stem: Path, table: pa.Table, rows: int = 30, **options: Any) -> None:
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    pq.write_table(table, stem.with_suffix(".parquet"), row_group_size=rows, **options)
+
+
+def write_arrow(
+    stem: Path, table: pa.Table, rows: int = 30, new: Any = pa.ipc.new_stream, **options: Any
+) -> None:
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    path, chosen = str(stem.with_suffix(".arrow")), pa.ipc.IpcWriteOptions(**options)
+    with new(path, table.schema, options=chosen) as writer:
+        writer.write_table(table, max_chunksize=rows)
+
+
+@pytest.fixture(params=[write_parquet, write_arrow])
+def write(request: pytest.FixtureRequest) -> Write:
+    return request.param
+
+
+def plain(value: Any) -> Any:
+    """With arrays as type and contents, so that == compares them."""
+    if isinstance(value, np.ndarray):
+        assert value.flags.writeable
+        return value.dtype.name, value.tolist()
+    if isinstance(value, dict):
+        return {name: plain(one) for name, one in value.items()}
+    return list(map(plain, value)) if isinstance(value, list) else value
+
+
+def column_of(directory: Path, name: str, **parsing: Any) -> list[Any]:
+    return [plain(sample[name]) for sample in samples_of(directory, **parsing)]
+
+
+COLUMNS: dict[str, tuple[pa.DataType, list[Any], str, list[Any] | None]] = {
+    "int": (pa.uint64(), [2**64 - 1, None, 0], "uint64", None),
+    "half": (pa.float16(), [np.float16(0.5), None, np.float16(2)], "float16", None),
+    "flag": (pa.bool_(), [True, None, False], "bool", None),
+    "text": (pa.large_string(), ["größe", None, ""], "string", None),
+    "data": (pa.binary(2), [b"\0\xff", None, b"ab"], "bytes", None),
+    "none": (pa.null(), [None] * 3, "null", None),
+    "words": (pa.list_(pa.string()), [["a", None], None, []], "string[]", None),
+    "tags": (
+        pa.list_(pa.dictionary(pa.int8(), pa.string())),
+        [["a"], ["b", "a"], None],
+        "string[]",
+        None,
+    ),
+    "pair": (pa.struct({"a": pa.int8()}), [{"a": 1}, None, {"a": None}], "{a: int8}", None),
+    "ids": (
+        pa.list_(pa.int32()),
+        [[1, 2], [], [3, None]],
+        "int32[]",
+        [("int32", [1, 2]), ("int32", []), [3, None]],
+    ),
+    "fixed": (
+        pa.list_(pa.bool_(), 1),
+        [[True], [False], [True]],
+        "bool[]",
+        [("bool", [True]), ("bool", [False]), ("bool", [True])],
+    ),
+    "grid": (
+        pa.large_list(pa.list_(pa.int8())),
+        [[[1], [2]], None, [[1], [2, 3]]],
+        "int8[][]",
+        [("int8", [[1], [2]]), None, [("int8", [1]), ("int8", [2, 3])]],
+    ),
+    "map": (
+        pa.map_(pa.string(), pa.int8()),
+        [[("a", 1)], None, []],
+        "map<string, int8>",
+        [{"a": 1}, None, {}],
+    ),
+    "time": (
+        pa.timestamp("ms", "UTC"),
+        [NOON, None, NOON],
+        "timestamp[ms, tz=UTC]",
+        ["2024-02-29T12:00:00.000Z", None, "2024-02-29T12:00:00.000Z"],
+    ),
+    "day": (pa.date32(), [None, NOON.date(), None], "date32[day]", [None, "2024-02-29", None]),
+    "span": (pa.duration("ms"), [1500, None, 0], "duration[ms]", [1.5, None, 0.0]),
+    "price": (
+        pa.decimal128(5, 2),
+        [decimal.Decimal("1.25"), None, 2],
+        "decimal128(5, 2)",
+        [1.25, None, 2.0],
+    ),
+}
+
+
+@pytest.mark.parametrize("rows", [1, 2, 3])
+def test_the_values_of_all_types(write: Write, rows: int, tmp_path: Path) -> None:
+    table = pa.table({name: pa.array(one[1], one[0]) for name, one in COLUMNS.items()})
+    write(tmp_path / "a", table, rows)
+    for chunk_bytes in (256, 2**20):
+        index = index_of(tmp_path, chunk_bytes=chunk_bytes)
+        samples = samples_of(tmp_path, index)
+        for name, (_, given, type, expected) in COLUMNS.items():
+            assert [plain(one[name]) for one in samples] == (expected or given), name
+            assert types_of(index)[name] == type
+
+
+def test_tensors_have_their_shape(write: Write, tmp_path: Path) -> None:
+    tensors = np.arange(12, dtype=np.float32).reshape(2, 2, 3)
+    write(tmp_path / "a", pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(tensors)}))
+    assert column_of(tmp_path, "x") == [plain(one) for one in tensors]
+    assert types_of(index_of(tmp_path)) == {"x": "float32[2, 3]"}
+
+
+def test_the_longest_samples(write: Write, tmp_path: Path) -> None:
+    texts, ids = ["a"] * 90, [[1]] * 90
+    texts[70], ids[3] = "a" * 500, [1] * 50
+    write(tmp_path / "a", pa.table({"text": texts, "ids": ids}))
+    assert index_of(tmp_path, chunk_bytes=256).summary.longest[:3] == (70, 3, 0)
+
+
+def test_images_of_hugging_face(write: Write, tmp_path: Path) -> None:
+    files = [image_bytes(np.full((2, 3), grey, np.uint8)) for grey in range(4)]
+    files[1:3] = files[1][:45], None
+    images = pa.array([{"bytes": data, "path": "a.png"} for data in files])
+    features = {"image": {"_type": "Image"}, "audio": {"_type": "Audio"}}
+    described = {"huggingface": json.dumps({"info": {"features": features}})}
+    write(tmp_path / "a", pa.table({"image": images, "audio": images}, metadata=described), 3)
+    with pytest.raises(InvalidDataset, match=r"sample 2: the image cannot be decoded"):
+        index_of(tmp_path)
+    index = index_of(tmp_path, on_error="skip", chunk_bytes=256)
+    assert [finding.line for finding in index.summary.findings] == [2, 3]
+    assert "only the path" in index.summary.findings[1].reason
+    samples = samples_of(tmp_path, index)
+    assert [one["image"].tolist() for one in samples] == [[[[grey] * 3] * 3] * 2 for grey in (0, 3)]
+    assert samples[1]["audio"] == {"bytes": files[3], "path": "a.png"}
+
+
+def test_folders_of_hive_are_columns(write: Write, tmp_path: Path) -> None:
+    write(tmp_path / "year=2023/city=S%C3%A3o Paulo/a", pa.table({"n": [0]}))
+    write(tmp_path / "year=2024/city=7/a", pa.table({"n": [1]}))
+    write(tmp_path / "year=__HIVE_DEFAULT_PARTITION__/city=x/a", pa.table({"n": [2]}))
+    (tmp_path / "_SUCCESS").touch()
+    assert types_of(index_of(tmp_path)) == {"n": "int64", "city": "string", "year": "int64"}
+    assert column_of(tmp_path, "year") == [2023, 2024, None]
+    assert column_of(tmp_path, "city") == ["São Paulo", "7", "x"]
+    write(tmp_path / "loose", pa.table({"n": [3]}))
+    with pytest.raises(InvalidDataset, match=r"loose.* different keys"):
+        index_of(tmp_path)
+
+
+def test_files_may_differ_in_how_they_store_the_same_fields(write: Write, tmp_path: Path) -> None:
+    write(tmp_path / "a", pa.table({"n": [None], "text": pa.array(["a"], pa.large_string())}))
+    write(tmp_path / "b", pa.table({"text": pa.array(["b"]).dictionary_encode(), "n": [1]}))
+    write(tmp_path / "c", pa.table({"other": pa.array([], pa.int8())}))
+    assert types_of(index_of(tmp_path)) == {"n": "int64", "text": "string"}
+    assert samples_of(tmp_path) == [{"n": None, "text": "a"}, {"n": 1, "text": "b"}]
+
+
+@pytest.mark.parametrize(
+    ("other", "said"),
+    [
+        (pa.table({"n": ["1"]}), r"'a\..*'b\..*'n' is int64 in one and string in the other"),
+        (pa.table({"n": [1], "more": [2]}), "only one of them has 'more'"),
+        (pa.table([[1], [2]], ["n", "n"]), "several columns of the name 'n'"),
+    ],
+)
+def test_other_fields_are_refused(write: Write, other: pa.Table, said: str, tmp_path: Path) -> None:
+    write(tmp_path / "a", pa.table({"n": [1]}))
+    write(tmp_path / "b", other)
+    with pytest.raises(InvalidDataset, match=said):
+        index_of(tmp_path)
+
+
+class TestParquet:
+    @pytest.mark.parametrize("codec", ["none", "snappy", "gzip", "brotli", "lz4", "zstd"])
+    def test_codecs(self, codec: str, tmp_path: Path) -> None:
+        write_parquet(tmp_path / "a", WORDS, compression=codec, data_page_version="2.0")
+        assert samples_of(tmp_path, chunk_bytes=256) == WORDS.to_pylist()
+
+    def test_empty_row_groups_between_others(self, tmp_path: Path) -> None:
+        with pq.ParquetWriter(tmp_path / "a.parquet", WORDS.schema) as writer:
+            for part in (WORDS[:0], WORDS[:40], WORDS[:0], WORDS[40:]):
+                writer.write_table(part)
+        assert samples_of(tmp_path) == samples_of(tmp_path, chunk_bytes=256) == WORDS.to_pylist()
+
+    def test_splits_in_the_names_of_files(self, tmp_path: Path) -> None:
+        for split in ("train", "validation"):
+            write_parquet(tmp_path / f"data/{split}-00000-of-00001", WORDS)
+        with pytest.raises(InvalidDataset, match=r"--include 'data/train\*'"):
+            index_of(tmp_path)
+        assert index_of(tmp_path, include=("data/train*",)).extent.samples == 90
+
+    def test_a_table_of_delta_lake_is_refused(self, tmp_path: Path) -> None:
+        write_parquet(tmp_path / "a", WORDS)
+        (tmp_path / "_delta_log").mkdir()
+        (tmp_path / f"_delta_log/{0:020}.json").write_text("{}")
+        with pytest.raises(InvalidDataset, match="Delta Lake"):
+            index_of(tmp_path)
+
+
+class TestArrow:
+    @pytest.mark.parametrize("new", [pa.ipc.new_stream, pa.ipc.new_file])
+    @pytest.mark.parametrize(
+        "options", [{"compression": "lz4"}, {"compression": "zstd"}, {"use_legacy_format": True}]
+    )
+    def test_streams_and_files(self, new: Any, options: dict[str, Any], tmp_path: Path) -> None:
+        write_arrow(tmp_path / "a", WORDS, new=new, **options)
+        index = index_of(tmp_path, chunk_bytes=256)
+        assert (index.extent.chunks, samples_of(tmp_path, index)) == (3, WORDS.to_pylist())
+
+    @pytest.mark.parametrize("new", [pa.ipc.new_stream, pa.ipc.new_file])
+    def test_dictionaries_that_grow(self, new: Any, tmp_path: Path) -> None:
+        parts = [pa.array(words).dictionary_encode() for words in (["a"], ["a", "b"])]
+        table = pa.table({"word": pa.chunked_array(parts)})
+        write_arrow(tmp_path / "a", table, new=new, emit_dictionary_deltas=True)
+        assert column_of(tmp_path, "word", chunk_bytes=256) == ["a", "a", "b"]
+
+    def test_a_file_with_views_and_its_dictionary_last_as_polars_has_it(
+        self, tmp_path: Path
+    ) -> None:
+        table = WORDS.append_column("view", pa.array(["a long text, " * 2] * 90, pa.string_view()))
+        write_arrow(tmp_path / "a", table, new=pa.ipc.new_file)
+        data = (tmp_path / "a.arrow").read_bytes()
+        [block], _ = blocks_of(data)
+        end = len(data) - 10 - int.from_bytes(data[-10:-6], "little")
+        footer = data[end:].replace(struct.pack("<Q", block.start), struct.pack("<Q", end), 1)
+        before = data[:8] + bytes(block.stop - 8) + data[block.stop : end]
+        (tmp_path / "a.arrow").write_bytes(before + data[block.start : block.stop] + footer)
+        index = index_of(tmp_path, chunk_bytes=256)
+        assert (index.extent.chunks, samples_of(tmp_path, index)) == (3, table.to_pylist())
+
+    @pytest.mark.parametrize(
+        ("change", "said"),
+        [
+            (lambda data: data * 2, "more follows the end"),
+            (lambda data: b"FEA1" + data, "Feather's first version"),
+            (lambda data: b"some words", "no Arrow file"),
+        ],
+    )
+    def test_what_is_refused(self, change: Any, said: str, tmp_path: Path) -> None:
+        write_arrow(tmp_path / "a", WORDS)
+        (tmp_path / "a.arrow").write_bytes(change((tmp_path / "a.arrow").read_bytes()))
+        with pytest.raises(InvalidDataset, match=said):
+            index_of(tmp_path)
+
+
+def save_to_disk(folder: Path, numbers: list[int]) -> None:
+    names = [f"data-{at:05}-of-{len(numbers):05}.arrow" for at in range(len(numbers))]
+    for name, number in zip(names, numbers, strict=True):
+        write_arrow(folder / name, pa.table({"n": [number]}))
+    write_arrow(folder / "cache-1c80317fa3b1799d", pa.table({"indices": [0]}))
+    state = {"_data_files": [{"filename": name} for name in names], "_split": None}
+    (folder / "state.json").write_text(json.dumps(state, indent=2))
+    (folder / "dataset_info.json").write_text("{}")
+
+
+class TestSavedByHuggingFace:
+    def test_caches_are_passed_over(self, tmp_path: Path) -> None:
+        save_to_disk(tmp_path, [0, 1])
+        assert "cache-1c80" in index_of(tmp_path).summary.warnings[0]
+        assert column_of(tmp_path, "n") == [0, 1]
+        (tmp_path / "state.json").unlink()
+        assert column_of(tmp_path, "n") == [0, 1]
+
+    def test_a_missing_file_is_named(self, tmp_path: Path) -> None:
+        save_to_disk(tmp_path, [0, 1])
+        (tmp_path / "data-00000-of-00002.arrow").unlink()
+        with pytest.raises(InvalidDataset, match=r"lists the file 'data-00000-of-00002\.arrow'"):
+            index_of(tmp_path)
+        assert column_of(tmp_path, "n", exclude=("data-00000-of-00002.arrow",)) == [1]
+
+    def test_splits_of_any_name(self, tmp_path: Path) -> None:
+        save_to_disk(tmp_path / "pretrain", [0])
+        save_to_disk(tmp_path / "holdout", [1])
+        (tmp_path / "dataset_dict.json").write_text('{"splits": ["pretrain", "holdout"]}')
+        with pytest.raises(InvalidDataset, match=r"\(holdout, pretrain\).*add /holdout to the URL"):
+            index_of(tmp_path)
+        assert column_of(tmp_path / "pretrain", "n") == [0]
+        assert column_of(tmp_path, "n", include=("holdout/",)) == [1]
