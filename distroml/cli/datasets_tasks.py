@@ -14,7 +14,7 @@ from distroml.cli.context import Context, print_json
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
 from distroml.client.calls.datasets import DONE
-from distroml.errors import NotFound, Unavailable
+from distroml.errors import DistroMLError, Unavailable
 from distroml.printable import printable
 
 EXIT_FAILED = 1
@@ -74,7 +74,7 @@ async def _follow(client: AsyncClient, task: Json) -> Json:
 
 
 async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -> None:
-    with contextlib.suppress(NotFound):  # whoever waits for the task hears of that too
+    with contextlib.suppress(DistroMLError):  # whoever waits for the task hears of that too
         while True:
             await asyncio.sleep(LOOK_S)
             try:

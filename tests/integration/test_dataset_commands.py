@@ -50,11 +50,12 @@ def keep(sample):
     return [sample] * random.randrange(3)
 """
 IN_A_JOB = """\
-import distroml
+import distroml, signal
 
 own, named, other = distroml.dataset(), distroml.dataset("wiki"), distroml.dataset("numbers@1")
 assert own.members[0].lanes == named.members[0].lanes
 print("got", own.members[0].name, named.members[0].name, own[7]["n"], len(other), other[3]["number"])
+signal.pause()
 """
 
 
@@ -188,17 +189,18 @@ def test_datasets_open_outside_of_a_job(shared: Path) -> None:
         distroml.dataset("local")
 
 
-def test_datasets_open_in_a_job_through_its_node(client: Client, shared: Path) -> None:
+def test_datasets_open_in_a_job_through_its_node(cli: Cli, client: Client, shared: Path) -> None:
     Path("train.py").write_text(IN_A_JOB)
     spec = {"script": "python train.py", "dataset": "wiki", "code": client.upload_code(".")}
-    job = client.wait(client.submit(spec | {"standby": False})["job_id"], WAIT_S)
-    assert job["status"] == "COMPLETED", job["reason"]
-    until(
-        client,
-        job["job_id"],
-        lambda _: "got wiki@1 wiki@1 7 40 3" in json.dumps(client.logs(job["job_id"])),
-        "its line",
-    )
+    job_id = client.submit(spec | {"standby": False})["job_id"]
+    line = "got wiki@1 wiki@1 7 40 3"
+    until(client, job_id, lambda _: line in json.dumps(client.logs(job_id)), "its line")
+    node = client.job(job_id)["workers"][0]["node"]
+    placed = cli("dataset", "placement", "wiki", "--job", job_id)
+    assert re.search(rf"\n{node} +10 .* 0\n", placed.out), placed.err
+    listed = cli("dataset", "placement", "wiki", "--job", job_id, "--host", node)
+    assert re.search(r"\n009\.jsonl +20 ", listed.out)
+    client.cancel(job_id)
 
 
 def test_the_registry_gives_every_file_to_one_rank(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
+from distroml.errors import DataAway
 from distroml.runtime.datasets.index import Span
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range
@@ -27,6 +29,11 @@ class PatientStore:
         return iter(patiently(lambda: tuple(self._store.list()), what=what))
 
     def read(self, name: str, offset: int, length: int) -> Range:
+        if self.url.startswith(
+            "file:"
+        ):  # a thread that watches costs more than reading a small file
+            with contextlib.suppress(DataAway):
+                return self._store.read(name, offset, length)
         return patiently(lambda: self._store.read(name, offset, length), what=repr(name))
 
     def write(self, name: str, data: bytes) -> None:
