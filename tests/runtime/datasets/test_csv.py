@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import csv
+from distroml.runtime.datasets.formats import csv, lines
 from tests.runtime.datasets.indexed import types_of
 from tests.runtime.datasets.written import read, refusal
 
@@ -69,6 +69,8 @@ def test_the_header_can_be_named_however_far_down() -> None:
 def test_a_first_row_of_values_is_not_taken_for_the_header() -> None:
     files = {"a.csv": "Ada,1.5\nBo,2\n"}
     assert "--header-line 0" in refusal(files)
+    for first in ("0,1,a", "1999,2004,a"):
+        assert "--header-line 0" in refusal({"a.csv": f"{first}\n1,1,b\n"})
     assert read(files, header_line=0).samples[0] == {"column_1": "Ada", "column_2": 1.5}
 
 
@@ -199,6 +201,13 @@ def test_a_file_full_of_open_quotes_is_given_up(monkeypatch: pytest.MonkeyPatch)
     found = read({"a.csv": TABLE, "b.csv": TABLE + 'a","1","2\n' * 200}, on_error="skip")
     assert found.samples == ROWS
     assert "b.csv is left out: too many of its quotes are not closed" in found.warnings
+
+
+def test_only_lines_among_samples_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "MAX_LEFT_OUT", 200)
+    assert read({"a.csv": TABLE + ",,\n" * 1000}, chunk_bytes=256).samples == ROWS
+    told = refusal({"a.csv": TABLE + ",,\nAda,1,2\n" * 300}, chunk_bytes=256)
+    assert "a.csv: more than 200 of its lines are no samples" in told
 
 
 def test_a_row_of_totals_is_pointed_out() -> None:

@@ -113,6 +113,21 @@ def test_an_encoding_that_cannot_be_read_is_named(encoding: str) -> None:
     assert repr(encoding) in refusal({"a.txt": "a"}, encoding=encoding)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "„weiß“ für 5 €",
+        "¿Qué año?",
+        "ação à São João",
+        "It’s “fine” – really…",
+        "það er góður",
+        "5 m² ±2 °C",
+    ],
+)
+def test_western_languages_are_detected(text: str) -> None:
+    assert read({"a.txt": text.encode("cp1252")}).column("text") == [text]
+
+
 def test_a_mark_counts_for_more_than_the_declaration() -> None:
     files = {"a.txt": "é".encode("utf-8-sig"), "b.txt": "é".encode("latin-1")}
     assert read(files, encoding="latin-1").column("text") == ["é", "é"]
@@ -182,6 +197,10 @@ def test_indented_objects_are_named_as_such() -> None:
     told = refusal({"a.jsonl": json.dumps({"data": [{"a": 1}]}, indent=2)})
     assert "spread over several lines" in told
     assert "jq -c" in told
+
+
+def test_samples_within_one_object_are_pointed_out() -> None:
+    assert "a.json is one sample" in read({"a.json": '{"data": [{"a": 1}, {"a": 2}]}'}).warnings
 
 
 def test_fields_are_those_of_all_samples() -> None:

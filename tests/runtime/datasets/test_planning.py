@@ -22,8 +22,6 @@ from tests.runtime.datasets.indexed import index_of, samples_of
 from tests.runtime.datasets.samples import number_of, write_dataset
 from tests.runtime.datasets.written import Files, numbered, read, refusal
 
-# --- which files ----------------------------------------------------------------------------------------------
-
 
 def test_what_lies_beside_data_is_passed_over_and_that_is_said() -> None:
     beside = [
@@ -143,6 +141,13 @@ def test_binary_formats_are_known_by_their_contents(tmp_path: Path, format: str)
     index = index_of(tmp_path)
     assert list(map(number_of, samples_of(tmp_path, index))) == list(range(8))
     assert f"Read as {format}, whatever the name says" in index.summary.warnings[0]
+
+
+def test_a_table_that_is_called_text_is_pointed_out() -> None:
+    files: Files = {"a.txt": "a;b\n1;2\n3;4\n"}
+    assert "give --format csv" in read(files).warnings
+    assert not read(files, format="text").warnings
+    assert read(files, format="csv").column("b") == [2, 4]
 
 
 def test_a_named_format_counts_for_more_than_names_and_contents() -> None:

@@ -205,12 +205,15 @@ def _names_groups(record: Record, following: Record, third: list[Record]) -> boo
 
 
 def _number_in(header: list[str]) -> str:
-    """A cell that makes this a row of values. Years name columns, and so do pandas' 0, 1, 2."""
+    """A cell that makes this a row of values. Years name columns, and so do pandas' 0, 1, 2, 3."""
     numbers = [cell for cell in map(str.strip, header) if _NUMBER.fullmatch(cell)]
-    if len(numbers) > 1 and (
-        all(map(_YEAR.fullmatch, numbers)) or numbers == [str(n) for n in range(len(numbers))]
-    ):
+    is_counted = numbers == [str(place) for place in range(len(numbers))]
+    if is_counted and (len(numbers) > 3 or (len(numbers) > 1 and not header[0])):
         return ""
+    if all(map(_YEAR.fullmatch, numbers)):
+        steps = {int(later) - int(year) for year, later in pairwise(numbers)}
+        if steps in ({1}, {-1}) or (len(numbers) > 2 and min(steps) * max(steps) > 0):
+            return ""
     return numbers[0] if numbers else ""
 
 

@@ -30,7 +30,9 @@ _STATEFUL: Final = ("iso2022", "utf-7", "hz", "unicode-escape", "raw-unicode-esc
 _ERRORS: Final = "distroml-damage"
 _ASCII: Final = bytes(range(128))
 _BYTES_PER_SEQUENCE: Final = 20
-"""Western text has a valid sequence of UTF-8 by chance, as in „weiß“, for at most so many of its other high bytes."""
+"""Western text has a valid sequence of UTF-8 by chance, as in “CAFÉ”, once in at least so many of its other high bytes."""
+_SHARP_S: Final = re.compile(rb"[a-z]\xdf[\x80-\xbf]")
+"""Such a sequence that is too common to count, as in „weiß“."""
 _BYTES_PER_ODDITY: Final = 10
 _ODD_IN_WESTERN: Final = re.compile(
     rb"[\x81\x83\x86-\x89\x8d\x8f\x90\x98\x9d\xa4\xa6\xa8\xac\xaf\xb8\xff]"  # hardly ever meant
@@ -105,6 +107,7 @@ def of_contents(blocks: Iterable[bytes]) -> str:
         sequences += len(valid.translate(None, _ASCII).decode())
         if len(valid) < len(block):
             oddities += len(_ODD_IN_WESTERN.findall(block))
+            sequences -= len(_SHARP_S.findall(block))
     western = strays > max(sequences * _BYTES_PER_SEQUENCE, oddities * _BYTES_PER_ODDITY)
     return WESTERN if western else UTF8
 

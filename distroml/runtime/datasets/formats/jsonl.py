@@ -167,7 +167,17 @@ def _scan(cutter: Cutter) -> Scanned:
         cutter.cut(len(lines), sizes)
     scanned = cutter.scanned()
     scanned.fields = schema.fields()
+    if len(top) == 1 and cutter.line == 2 and scanned.cuts and _has_list_of_objects(parsed(top[0])):
+        scanned.warnings.append(
+            f"{cutter.name} is one sample. If the samples are a list within it, `jq -c '.KEY[]'` makes JSON Lines of it."
+        )
     return scanned
+
+
+def _has_list_of_objects(sample: Sample) -> bool:
+    return any(
+        type(one) is list and len(one) > 1 and type(one[0]) is dict for one in sample.values()
+    )
 
 
 def _is_array(top: list[bytes]) -> bool:

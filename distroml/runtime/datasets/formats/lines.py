@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import heapq
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any, BinaryIO, Final
@@ -26,7 +27,7 @@ from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
 
 MAX_LINE_BYTES = 2**28
 MAX_LEFT_OUT = 1_000_000
-"""Lines of one file; each takes room in the index."""
+"""Lines within the chunks of one file; each takes room in the index."""
 HEAD_BYTES: Final = 2**16
 """How much of a file tells how it is laid out."""
 BLANK: Final = b" \t\r\n\f\v\0\x1a"
@@ -116,6 +117,8 @@ class Cutter:
             digest = hash_of(memoryview(self._buffer)[:length])
             self._scanned.cuts.append(Cut(self._offset, length, len(sizes), digest, self.line))
             self._scanned.longest = longest(self._scanned.longest, sizes, self._rows)
+        else:  # lines outside of all chunks, such as a spreadsheet's million empty rows, need no room
+            del self._left_out[bisect_left(self._left_out, self.line) :]
         self._buffer = self._buffer[length:]
         self._offset += length
         self._rows += len(sizes)

@@ -7,10 +7,18 @@ from typing import Any, BinaryIO, Final
 from distroml.datasets import Parsing
 from distroml.runtime.datasets.formats.encodings import is_utf8
 from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, Scanned
-from distroml.runtime.datasets.formats.lines import BLANK, Cutter, LineFormat, Records, scan_text
+from distroml.runtime.datasets.formats.lines import (
+    BLANK,
+    HEAD_BYTES,
+    Cutter,
+    LineFormat,
+    Records,
+    scan_text,
+)
 from distroml.runtime.datasets.index import Field
 
 _FIELDS: Final = (Field("text", "string"),)
+_LINES_TO_TELL: Final = 20
 
 
 class _Lines(Records):
@@ -37,6 +45,7 @@ class Text(LineFormat):
 
 
 def _scan(cutter: Cutter) -> Scanned:
+    may_be_table = cutter.parsing.format is None and _is_table(cutter.window(HEAD_BYTES))
     while lines := cutter.window():
         whole = b"".join(lines)
         is_sound = b"\0" not in whole and is_utf8(whole)
@@ -51,7 +60,18 @@ def _scan(cutter: Cutter) -> Scanned:
         cutter.cut(len(lines), sizes)
     scanned = cutter.scanned()
     scanned.fields = _FIELDS
+    if may_be_table:
+        scanned.warnings.append(
+            f"{cutter.name} looks like a table, and is read as lines of text. For its columns, give --format csv."
+        )
     return scanned
+
+
+def _is_table(lines: list[bytes]) -> bool:
+    """Whether several lines all have the same number of one delimiter."""
+    top = [line for line in lines[:_LINES_TO_TELL] if line.strip(BLANK)]
+    counts = ({line.count(delimiter) for line in top} for delimiter in b"\t;,")
+    return len(top) > 2 and any(len(found) == 1 and found != {0} for found in counts)
 
 
 FORMAT: Final = Text()
