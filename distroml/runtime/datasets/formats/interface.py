@@ -115,7 +115,7 @@ class Rows(Protocol):
 class Joined:
     """The samples of several parts, each with so many ``rows``, one after the other."""
 
-    def __init__(self, parts: list[Rows], rows: list[int]) -> None:
+    def __init__(self, parts: Sequence[Rows], rows: Sequence[int]) -> None:
         self._parts = parts
         self._firsts = [0, *accumulate(rows[:-1])]
 
