@@ -20,6 +20,7 @@ import msgspec
 
 from tests.fuzz import (
     blob_targets,
+    chunk_targets,
     dataset_targets,
     link_targets,
     log_targets,
@@ -42,6 +43,7 @@ TARGETS: Final[dict[str, Target]] = {
         runtime_targets,
         blob_targets,
         metric_targets,
+        chunk_targets,
         dataset_targets,
     )
     for target in module.TARGETS
