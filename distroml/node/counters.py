@@ -194,7 +194,8 @@ def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
             chunks.sources.errors,
         ),
     ):
-        yield from (_counter(name, value, about, {label: key}) for key, value in values.items())
+        for key, value in dict(values).items():
+            yield _counter(name, value, about, {label: key})
     yield _counter(
         "data_sent_bytes_total",
         chunks.peers.exchange.counts["sent_bytes"],

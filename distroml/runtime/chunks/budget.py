@@ -41,7 +41,7 @@ def refusal(pinned: Sequence[PinnedDataset], spec: JobSpec, rooms: Mapping[str, 
         return ""
     needed_bytes, node, here = max(short, key=lambda one: one[0])
     names = ", ".join(one.dataset.reference for one in pinned if not is_on_disk(one.dataset.url))
-    others = f" So is that of {len(short) - 1} more." if len(short) > 1 else ""
+    others = f" That goes for {len(short)} nodes in all." if len(short) > 1 else ""
     return (
         f"dataset: node '{node}' may compute {here} of the job's {shards} logical shards, and then has {needed_bytes:,} "
         f"bytes of {names} in play. Its cache of {rooms[node].cache_bytes:,} bytes is too small for that.{others} Start "

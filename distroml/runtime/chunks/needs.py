@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from distroml.consensus.state import ClusterState
@@ -17,6 +17,8 @@ from distroml.store_urls import is_on_disk
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Index
 
+AT_ONCE = 8192
+"""Hashes that one call converts: the node's event loop does not run meanwhile."""
 UNKNOWN_IN_PLAY_PARTS = 16
 """This part of the cache counts as in play at least: a job may read datasets that it has not pinned."""
 
@@ -46,18 +48,18 @@ def shares_of(state: ClusterState, node: str) -> list[Share]:
     return shares
 
 
-def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> set[bytes]:
+def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> Iterator[bytes]:
     """The hashes of all that a share reads of a dataset. The seed changes their order only."""
     from distroml.runtime.data.lanes import LaneOrder  # a node without slots may lack numpy
 
     rows, files = index.chunks["rows"], index.chunks["file"]
     order = LaneOrder(rows, files, len(index.names), pinned.dataset.digest, 0, pinned.lanes)
-    hashes: set[bytes] = set()
     for shard in share.shards_here:
         chunks = order.chunks_of_shard(shard, share.shards)
-        hashes.update(index.chunks["hash"][chunks].tolist())
-        hashes.update(index.files["shared_hash"][files[chunks]].tolist())
-    return hashes
+        for first in range(0, len(chunks), AT_ONCE):
+            some = chunks[first : first + AT_ONCE]
+            yield from index.chunks["hash"][some].tolist()
+            yield from index.files["shared_hash"][files[some]].tolist()
 
 
 class Needs:
@@ -103,7 +105,7 @@ class Needs:
                 if share.is_planned:
                     for one in share.pinned:
                         if not is_on_disk(one.dataset.url):
-                            planned |= chunks_of(self._index(one.dataset), one, share)
+                            planned.update(chunks_of(self._index(one.dataset), one, share))
                     others.remove(share.job_id)
         in_play_bytes = sum(
             cached_in_play_bytes(one.pinned, len(one.shards_here), one.shards) for one in shares

@@ -24,7 +24,8 @@ from distroml.runtime.replicas.wire import CHUNK_BYTES
 
 LEVEL = 7
 ANSWER_S = 1.0
-"""For a question, and for each part of a chunk."""
+"""For a question. A chunk has twice as long, its wait for a turn included, and more by its size."""
+LEAST_BYTES_PER_S = 8 * 1024**2
 SHUN_S = 15.0
 """How long a peer is left alone that was too slow, or sent wrong bytes."""
 FOLLOW_S = 10.0
@@ -154,14 +155,12 @@ class Peers:
             return None
         parts = []
         try:
-            for offset in range(0, size_bytes, CHUNK_BYTES):
-                async with peer.reads, asyncio.timeout(ANSWER_S):
-                    if peer.next_s > time.monotonic() + SHUN_S / 2:
-                        return None  # it has failed a read before this one
+            async with asyncio.timeout(2 * ANSWER_S + size_bytes / LEAST_BYTES_PER_S), peer.reads:
+                for offset in range(0, size_bytes, CHUNK_BYTES):
                     part = await self.exchange.read(name, digest, offset, CHUNK_BYTES)
-                if part is None:
-                    return None
-                parts.append(part)
+                    if part is None:
+                        return None
+                    parts.append(part)
         except (NotAnswered, TimeoutError):
             _shun(name, peer, "is too slow")
             return None

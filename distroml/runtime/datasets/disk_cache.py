@@ -7,15 +7,15 @@ a killed process leaves is either right or found out. No method raises for the d
 from __future__ import annotations
 
 import contextlib
+import heapq
 import logging
 import os
 import re
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 from distroml.host.disk_room import spare_bytes
 from distroml.runtime.datasets.eviction import NOBODY, Ledger
@@ -29,13 +29,8 @@ WARN_EVERY_S = 600.0
 _FOLDER, _FILE = re.compile("[0-9a-f]{2}"), re.compile("[0-9a-f]{30}")
 _log = logging.getLogger(__name__)
 
-
-class Found(NamedTuple):
-    """A chunk on the disk."""
-
-    used_at: float
-    digest: bytes
-    size_bytes: int
+Found = tuple[float, bytes, int]
+"""A chunk on the disk: when it was used, its hash, and its size."""
 
 
 class DiskCache:
@@ -57,7 +52,7 @@ class DiskCache:
 
     def count(self) -> None:
         """Take over what an earlier process left; the cache may be in use meanwhile."""
-        for _, digest, size_bytes in sorted(self._found(abandoned_s=0.0)):
+        for _, digest, size_bytes in _oldest_first(self._found(abandoned_s=0.0)):
             with self._lock:
                 if digest not in self._ledger:
                     self._ledger.used(digest, size_bytes, NOBODY)
@@ -156,7 +151,7 @@ class DiskCache:
                     about = entry.stat()
                     if _FILE.fullmatch(entry.name):
                         digest = bytes.fromhex(folder.name + entry.name)
-                        yield Found(about.st_mtime, digest, about.st_size)
+                        yield about.st_mtime, digest, about.st_size
                     elif entry.name.endswith(ASIDE):
                         age_s = ABANDONED_S if entry.name.startswith(own) else abandoned_s
                         if time.time() - about.st_mtime >= age_s:
@@ -182,26 +177,43 @@ class SharedCache(DiskCache):
         super().__init__(directory, budget_bytes)
         self._since = since
         self._counting = threading.Lock()
-        self._uncounted_bytes = budget_bytes
+        self._uncounted_bytes = 0
+        self._has_written = False
 
     def put(self, digest: bytes, data: bytes, user: str) -> None:
+        is_first, self._has_written = not self._has_written, True
         self._uncounted_bytes += len(data)
-        is_due = self._uncounted_bytes > self.budget_bytes // self.RECOUNT_PARTS
-        if is_due and self._counting.acquire(blocking=False):
-            self._uncounted_bytes = 0
-            try:
-                self.count()
-            finally:
-                self._counting.release()
+        if self._uncounted_bytes > self.budget_bytes // self.RECOUNT_PARTS:
+            self.count()
+        elif is_first:  # the first batch does not wait for it, the end of the process does
+            threading.Thread(target=self.count, name="cache-count", daemon=False).start()
         super().put(digest, data, user)
 
     def count(self) -> None:
+        if self._counting.acquire(blocking=False):
+            try:
+                self._uncounted_bytes = 0
+                self._count_anew()
+            finally:
+                self._counting.release()
+
+    def _count_anew(self) -> None:
         ledger = Ledger()
         ledger.reconsider(lambda *_: True, self.budget_bytes // self.IN_PLAY_PARTS)
-        for used_at, digest, size_bytes in sorted(self._found(ABANDONED_S)):
+        for used_at, digest, size_bytes in _oldest_first(self._found(ABANDONED_S)):
             ledger.used(digest, size_bytes, self.USER if used_at >= self._since else NOBODY)
         with self._lock:
             self._ledger = ledger
+        self._make_room(0, self.budget_bytes)
+
+
+def _oldest_first(found: Iterable[Found]) -> Iterator[Found]:
+    """``sorted`` would keep all other threads waiting, for seconds where there are a million."""
+    heap: list[Found] = []
+    for one in found:
+        heapq.heappush(heap, one)
+    while heap:
+        yield heapq.heappop(heap)
 
 
 def _entries(directory: str | Path) -> list[os.DirEntry[str]]:

@@ -165,6 +165,15 @@ def test_what_lasts_is_said_in_the_words_of_datasets(proxy, answer, kind, said):
     assert not any(word in raised.value.detail for word in ("checkpoint", SECRET_KEY, "Delete"))
 
 
+def test_keys_that_have_worked_may_come_back(proxy):
+    data = Data(fresh_url(proxy))
+    data.store.read(FILE, 0, 1)
+    proxy.faults.append(Fault(is_range, times=99, answer=(403, "InvalidAccessKeyId")))
+    for store, kind in ((data.store, DataAway), (open_store(data.version.url), InvalidDataset)):
+        with pytest.raises(kind, match="the access key is not known"):
+            store.read(FILE, 0, 1)
+
+
 def test_a_server_that_is_down_is_away(aws):
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))

@@ -55,7 +55,7 @@ class S3DataStore(BucketStore):
         self._place = place_of(url, settings)
         self._name = f"s3://{url.place}/{url.prefix}".rstrip("/")
         self._requests = Requests(self._name, self._place, urgent_loop_thread)
-        self._trusts_environment = True
+        self._trusts_environment, self._has_read = True, False
         self._known: tuple[Signing | None, float] = (None, 0.0)
         """How ranges are signed (None: they go through the client), and until when."""
 
@@ -68,6 +68,7 @@ class S3DataStore(BucketStore):
                 raise self._error(f"read {name!r} in", refused) from None
             found = None
         if found is not None:
+            self._has_read = True
             return found
         if (file_bytes := self._size_of(key)) is None:
             raise names.missing(name, self._name)
@@ -185,7 +186,9 @@ class S3DataStore(BucketStore):
         tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
         why = failure.detail.replace(NEEDS, _NEEDS)
         said = f"Cannot {action} {self._name} at {self._place.told}: {why}.{tried}"
-        may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW)
+        # Credentials that have worked are being renewed, or whoever gives them out is away.
+        is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
+        may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
         return DataAway(said) if may_pass else InvalidDataset(said)
 
 
