@@ -68,12 +68,12 @@ async def test_samples(
         ("which=last", 400, "which"),
         ("seed=1", 400, "seed"),
         ("which=random&at=1", 400, "at"),
-        ("at=64", 404, "at"),
+        ("at=64", 404, None),
     ],
 )
-async def test_bad_input(api: Api, wiki: Path, query: str, status: int, field: str) -> None:
+async def test_bad_input(api: Api, wiki: Path, query: str, status: int, field: str | None) -> None:
     reply = await api.get(f"{SAMPLES}?{query}")
-    assert (reply.status, reply.json["field"]) == (status, field)
+    assert (reply.status, reply.json.get("field")) == (status, field)
 
 
 async def test_a_file_that_was_replaced_is_named(api: Api, wiki: Path) -> None:

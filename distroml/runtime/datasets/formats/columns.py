@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import json
 import math
-from bisect import bisect_right
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import accumulate
 from typing import Any, Final
 
 import numpy as np
@@ -19,7 +17,7 @@ from numpy.typing import NDArray
 from pyarrow import types
 
 from distroml.runtime.datasets.formats import pictures
-from distroml.runtime.datasets.formats.interface import Rows, Sample
+from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
 
@@ -38,7 +36,7 @@ def rows_of(table: pa.Table, constants: Sample, picture: Picture = pictures.pixe
     """``constants`` are added to each sample. ``picture`` is applied to the files in columns of images."""
     features = features_of(table.schema)
     parts = [_Batch(batch, features, constants, picture) for batch in batches_of(table)]
-    return parts[0] if len(parts) == 1 else _Joined(parts)
+    return parts[0] if len(parts) == 1 else Joined(parts, [part.rows for part in parts])
 
 
 def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
@@ -81,17 +79,6 @@ class _Batch:
         for name, get in self._columns:
             sample[name] = get(row)
         return sample
-
-
-class _Joined:
-    def __init__(self, parts: list[_Batch]) -> None:
-        self._parts = parts
-        self._firsts = list(accumulate((part.rows for part in parts), initial=0))
-        self.size_bytes = sum(part.size_bytes for part in parts)
-
-    def __getitem__(self, row: int, /) -> Sample:
-        part = bisect_right(self._firsts, row) - 1
-        return self._parts[part][row - self._firsts[part]]
 
 
 def _getter(column: pa.Array, feature: Any, picture: Picture) -> Getter:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from distroml.runtime.datasets.formats import pictures
+from distroml.runtime.datasets.formats import detection, pictures
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.tally import Broken
 
@@ -73,7 +73,7 @@ _CODECS = {
     **dict.fromkeys(("cls", "cls2", "index", "inx", "id"), Codec("int64", int)),
     **dict.fromkeys(("json", "jsn"), JSON),
     **dict.fromkeys(("mp", "msg", "msgpack"), Codec("msgpack", msgspec.msgpack.decode)),
-    **dict.fromkeys((suffix[1:] for suffix in pictures.SUFFIXES), IMAGE),
+    **dict.fromkeys((suffix[1:] for suffix in detection.SUFFIXES["images"]), IMAGE),
     "npy": Codec("array", array_of),
     "npz": Codec("arrays", _arrays_of),
 }

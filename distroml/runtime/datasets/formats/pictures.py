@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,10 +14,6 @@ from distroml.runtime.datasets.formats.tally import Broken
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-SUFFIXES: Final = (
-    *(".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".gif", ".bmp", ".tif", ".tiff"),
-    *(".ppm", ".pgm", ".pbm", ".pnm", ".jp2"),
-)
 MAX_PIXELS = 80_000_000
 """A small file can unpack to gigabytes. This is below the size at which pillow begins to warn."""
 # Pillow knows many more, and starts other programs for some.
@@ -31,12 +27,12 @@ def pixels_of(data: bytes) -> NDArray[np.uint8]:
     Raises:
         Broken: these bytes are no whole image.
     """
-    return rgb_of(_loaded(data, least=False))
+    return _decoded(data, least=False)
 
 
 def check(data: bytes) -> None:
     """Raise what ``pixels_of`` would. A JPEG is read to its end, but at an eighth of its size."""
-    rgb_of(_loaded(data, least=True))
+    _decoded(data, least=True)
 
 
 def raw_pixels_of(mode: str, width: int, height: int, data: bytes) -> NDArray[np.uint8]:
@@ -45,10 +41,10 @@ def raw_pixels_of(mode: str, width: int, height: int, data: bytes) -> NDArray[np
     from PIL import Image
 
     _refuse_huge(width, height)
-    return rgb_of(Image.frombytes(mode, (width, height), data))
+    return _rgb_of(Image.frombytes(mode, (width, height), data))
 
 
-def rgb_of(image: Image) -> NDArray[np.uint8]:
+def _rgb_of(image: Image) -> NDArray[np.uint8]:
     """What is transparent becomes white, as viewers show it; the colours below are often arbitrary."""
     if image.mode.startswith(("I", "F")):
         # Pillow would clip these to 255. Integers have 16 bits, and floats lie between 0 and 1.
@@ -63,9 +59,9 @@ def rgb_of(image: Image) -> NDArray[np.uint8]:
     return np.array(image if image.mode == "RGB" else image.convert("RGB"))
 
 
-def _loaded(data: bytes, *, least: bool) -> Image:
+def _decoded(data: bytes, *, least: bool) -> NDArray[np.uint8]:
     _need_pillow()
-    from PIL import Image, ImageOps
+    from PIL import Image, UnidentifiedImageError
 
     try:
         image = Image.open(io.BytesIO(data), formats=_known_kinds())
@@ -73,20 +69,25 @@ def _loaded(data: bytes, *, least: bool) -> Image:
         if least:
             image.draft(None, (1, 1))
         image.load()
-    except Image.UnidentifiedImageError:
+        return _rgb_of(_upright(image))
+    except UnidentifiedImageError:
         raise Broken("it is no image of a known kind" if data else "the image is empty") from None
     except (Broken, MemoryError):
         raise
     except Exception as error:  # pillow's readers raise all kinds
         raise Broken(f"the image cannot be decoded ({error})") from None
+
+
+def _upright(image: Image) -> Image:
+    from PIL import ImageOps
+
     try:
-        if image.getexif().get(_ORIENTATION, 1) != 1:
-            return ImageOps.exif_transpose(image)
+        is_upright = image.getexif().get(_ORIENTATION, 1) == 1
+        return image if is_upright else ImageOps.exif_transpose(image)
     except MemoryError:
         raise
     except Exception:  # cameras write broken EXIF data beside good pixels
         return image
-    return image
 
 
 def _known_kinds() -> tuple[str, ...]:

@@ -62,15 +62,16 @@ def count(table: pa.Table, tally: Tally) -> None:
     """Count the rows of a chunk as good or broken, so that training meets no broken one."""
     try:
         table.validate(full=True)
+        tally.found.fields = columns.fields_of(table.schema)
+        rows = columns.rows_of(table, {}, pictures.check)  # finds text that is not UTF-8
+    except Broken:
+        raise
     except columns.UNREADABLE as error:
         raise Broken(f"its data are damaged ({error})") from None
-    tally.found.fields = columns.fields_of(table.schema)
     sizes = [size for batch in columns.batches_of(table) for size in _row_sizes(batch)]
-    with_images = [one.name for one in tally.found.fields if "image" in one.type]
-    if not with_images:
+    if not any("image" in one.type for one in tally.found.fields):
         tally.keep(sizes)
         return
-    rows = columns.rows_of(table.select(with_images), {}, pictures.check)
     for row, size_bytes in enumerate(sizes):
         try:
             rows[row]

@@ -49,7 +49,7 @@ class _Described(Struct, frozen=True):
 class _Layout(NamedTuple):
     offset: int
     dtype: np.dtype[Any]
-    count: int
+    tokens: int
     width: int | None = None
     """Tokens in a row, where the file has rows."""
 
@@ -153,7 +153,7 @@ def _walk(
     head = read_exactly(stream, 0, min(size_bytes, arrays.MAX_HEADER_BYTES))
     layout = _layout(name, head, size_bytes, settings["dtype"])
     width = _width(name, layout, settings["context"])
-    samples, rest = divmod(layout.count, width)
+    samples, rest = divmod(layout.tokens, width)
     sample_bytes = width * layout.dtype.itemsize
     together = max(tally.chunk_bytes // sample_bytes, 1)
     for first in range(0, samples, together):
@@ -194,7 +194,7 @@ def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layou
         raise InvalidDataset(
             f"The header of {name!r} says that its tokens are {layout.dtype.name}, not {told}. Leave the dtype out."
         )
-    if (more := size_bytes - layout.offset - layout.count * layout.dtype.itemsize) != 0:
+    if (more := size_bytes - layout.offset - layout.tokens * layout.dtype.itemsize) != 0:
         raise Broken(
             "it is cut off" if more < 0 else f"it has {more:,} bytes more than its header says"
         )

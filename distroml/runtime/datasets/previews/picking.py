@@ -47,18 +47,17 @@ def pick(index: Index, wanted: Wanted) -> Picked:
         NotFound: there is no sample ``at``.
         InvalidDataset: even one chunk is too large.
     """
-    ids = _wished(index, wanted)
-    chunks, affordable = _affordable(index, ids)
-    if wanted.which == "random" and affordable < len(ids):
+    wished = _wished(index, wanted)
+    chunks, affordable = _affordable(index, wished)
+    chunks.sort()  # as an index has them
+    ids = wished[:affordable]
+    if wanted.which == "random" and affordable < len(wished):
         ids = _drawn_within(index, chunks, wanted)
-        affordable = len(ids)
     picks = []
-    for sample in ids[:affordable]:
-        chunk = int(index.chunks_of(np.array([sample]))[0])
+    for sample, chunk in zip(ids, index.chunks_of(np.array(ids, np.int64)).tolist(), strict=True):
         row = sample - int(index.first_ids[chunk])
         picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
-    possible = len(_wished(index, wanted))
-    return Picked(picks, _excerpt(index, chunks), len(picks) < possible)
+    return Picked(picks, _excerpt(index, chunks), len(ids) < len(wished))
 
 
 def _wished(index: Index, wanted: Wanted) -> list[int]:
@@ -68,9 +67,7 @@ def _wished(index: Index, wanted: Wanted) -> list[int]:
     if wanted.which == "random":
         return _drawn(samples, wanted)
     if wanted.at >= samples:
-        raise NotFound(
-            f"There is no sample {wanted.at:,}: their ids go from 0 to {samples - 1:,}.", field="at"
-        )
+        raise NotFound(f"There is no sample {wanted.at:,}: their ids go from 0 to {samples - 1:,}.")
     return list(range(wanted.at, min(wanted.at + wanted.count, samples)))
 
 

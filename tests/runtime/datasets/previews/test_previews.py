@@ -14,6 +14,7 @@ import pytest
 from PIL import Image
 
 from distroml.errors import InvalidDataset, NotFound
+from distroml.runtime.datasets.index import decode, encode
 from distroml.runtime.datasets.previews import picking, showing
 from distroml.runtime.datasets.previews.decoder import preview_of
 from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, Wanted
@@ -25,6 +26,7 @@ from tests.runtime.datasets.samples import FORMATS, image_bytes, write_dataset
 
 def preview(directory: Path, **wanted: Any) -> Preview:
     picked = picking.pick(index_of(directory, chunk_bytes=256), Wanted(**wanted))
+    picked = picked._replace(excerpt=decode(encode(picked.excerpt)))  # as the decoder gets it
     fetched = list(map(DirectSupply(LocalStore(directory)).fetch, picked.spans))
     return preview_of("a@1", picked, fetched)
 

@@ -1,0 +1,64 @@
+"""The binary formats of datasets whose framing is read by our own code."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.interface import Chunk
+from distroml.runtime.datasets.formats.known import format_named
+from tests.fuzz.target import Target
+from tests.runtime.datasets.samples import npy_bytes, write_dataset, write_tar
+
+_PARSING: Final = Parsing(on_error="skip", chunk_bytes=256)
+_SETTINGS: Final = {"dtype": None, "context": 2, "vocabulary": None}
+
+
+def samples(name: str, data: bytes) -> None:
+    """Each sample that the scan of a file has counted can be read."""
+    format = format_named(name)
+    try:
+        found = format.scan("a", io.BytesIO(data), _PARSING, _SETTINGS)
+    except InvalidDataset:
+        return
+    shared = data[found.shared.offset :][: found.shared.length] if found.shared else b""
+    names = {field.name for field in found.fields}
+    for offset, length, count, _, detail in found.cuts:
+        stored = data[offset : offset + length]
+        chunk = Chunk(stored, "a", len(data), offset, count, detail, shared, found.note, {})
+        rows = format.decode(chunk)
+        assert all(rows[row].keys() <= names for row in range(count))
+
+
+def _archives() -> Iterator[bytes]:
+    members = [("a.json", b'{"a": 1}'), (f"{'b' * 101}/b.npy", npy_bytes(np.ones(2)))]
+    for format in (tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT):
+        with tempfile.NamedTemporaryFile() as file:
+            write_tar(Path(file.name), members, format)
+            data = file.read().rstrip(b"\0")
+        yield data + bytes(-len(data) % tarfile.BLOCKSIZE + tarfile.BLOCKSIZE)
+
+
+def _shards() -> list[bytes]:
+    with tempfile.TemporaryDirectory() as directory:
+        return [(write_dataset("mds", Path(directory), 6, 1) / "shard.00000.mds").read_bytes()]
+
+
+def _tokens() -> list[bytes]:
+    return [npy_bytes(np.arange(12, dtype=np.uint16).reshape(shape)) for shape in (12, (4, 3))]
+
+
+TARGETS: Final = (
+    Target("dataset_tar", partial(samples, "webdataset"), lambda: list(_archives()), 1),
+    Target("dataset_mds", partial(samples, "mds"), _shards, 1),
+    Target("dataset_tokens", partial(samples, "tokens"), _tokens, 1),
+)
