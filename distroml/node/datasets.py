@@ -12,7 +12,7 @@ from distroml.dataset_tasks import Order
 from distroml.model import Job
 from distroml.node.dataset_previews import Previews
 from distroml.runtime.blobs.cluster import Blobs
-from distroml.runtime.chunks.service import ChunkService, ChunkSettings
+from distroml.runtime.chunks.service import ChunkService, ChunkSettings, Confined
 from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.registry.finishing import Finisher, finisher_of
 from distroml.runtime.registry.indexes import Indexes, can_read_indexes
@@ -58,7 +58,7 @@ class NodeDatasets:
             state=state,
             current=current,
             indexes=indexes,
-            sandboxes=sandboxes,
+            confined=_confined(sandboxes) if sandboxes else None,
         )
         self.previews = Previews(indexes.index, self.chunks.supply)
         self.preview = self.previews.preview
@@ -76,3 +76,8 @@ class NodeDatasets:
         from distroml.runtime.registry import results  # a node without slots may have no numpy
 
         return await results.outcome_of(self._blobs, job, order)
+
+
+def _confined(sandboxes: Sandboxes) -> Confined:
+    uids = {project: user.uid for project, user in sandboxes.settings.users.items()}
+    return Confined(sandboxes.control_path, uids)

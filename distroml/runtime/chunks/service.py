@@ -26,7 +26,6 @@ from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.interface import Supply
 from distroml.runtime.datasets.stores.local import LocalStore
 from distroml.runtime.datasets.stores.opening import place_of
-from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.replicas.exchange import Links
 from distroml.store_urls import StoreSettings
 
@@ -50,12 +49,21 @@ class ChunkSettings(Struct, frozen=True, kw_only=True):
         return self.cache_dir / ("chunks" if is_own else f"chunks-{self.node}")
 
 
+class Confined(Struct, frozen=True):
+    """What matters here of a node that keeps jobs apart."""
+
+    control_path: Path
+    """The agent's socket, whose directory sandboxes show."""
+    uids: dict[str, int]
+    """By project."""
+
+
 class ChunkService:
     """Gives the chunks of datasets to this node's jobs, to its API and to other nodes.
 
     Args:
         current: whether the state has all that was acknowledged before this node began.
-        sandboxes: None where workers run as the node's user.
+        confined: None where workers run as the node's user.
     """
 
     def __init__(
@@ -66,21 +74,20 @@ class ChunkService:
         state: Callable[[], ClusterState],
         current: Callable[[], bool],
         indexes: Indexes,
-        sandboxes: Sandboxes | None = None,
+        confined: Confined | None = None,
     ) -> None:
-        self._node, self._is_confined = settings.node, sandboxes is not None
+        self._node, self._is_confined = settings.node, confined is not None
         self._loop = NodeLoop()
         blocking = BlockingIndexes(indexes, self._loop)
         self.cache = DiskCache(settings.chunks_dir, settings.budget_bytes)
         self.peers = Peers(settings.node, links, self.cache, state)
         self._needs = Needs(settings.node, self.cache, state, blocking.index)
         self.sources = Sources(self.cache, self.peers, self._needs, self._loop, settings.stores)
-        users = sandboxes.settings.users if sandboxes else None
-        uids = None if users is None else {project: user.uid for project, user in users.items()}
+        uids = confined.uids if confined else None
         answerer = Answerer(self.sources, blocking, state=state, current=current, uids=uids)
         self.server = ChunkServer(
-            data_path(sandboxes.control_path if sandboxes else socket_path(settings.data_dir)),
-            0o666 if sandboxes else 0o600,
+            data_path(confined.control_path if confined else socket_path(settings.data_dir)),
+            0o666 if confined else 0o600,
             answerer.answer,
         )
 

@@ -6,7 +6,6 @@ import pickle
 import socket
 import threading
 from asyncio import to_thread
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from distroml.model import JobStatus
 from distroml.model.dataset_tasks import DatasetTask
 from distroml.runtime.chunks import answering
 from distroml.runtime.chunks.budget import Room, refusal
+from distroml.runtime.chunks.service import Confined
 from distroml.runtime.data.sizing import lanes_for
 from distroml.runtime.datasets import link_wire
 from distroml.runtime.datasets.opening import of_job
@@ -143,15 +143,9 @@ async def test_a_span_that_the_index_lacks_never_reaches_the_store(world, data, 
 
 
 async def test_with_project_users_the_kernel_says_who_asks(world, data, tmp_path):
-    users = {
-        "default": SimpleNamespace(uid=os.getuid() + 1),
-        "own": SimpleNamespace(uid=os.getuid()),
-    }
+    uids = {"default": os.getuid() + 1, "own": os.getuid()}
     await world.stop()
-    sandboxes = SimpleNamespace(
-        control_path=tmp_path / "agent.sock", settings=SimpleNamespace(users=users)
-    )
-    world.start(sandboxes=sandboxes)
+    world.start(confined=Confined(tmp_path / "agent.sock", uids))
     world.run("job-2", spec=JobSpec(project="own"))
     assert await to_thread(world.link(job_id="job-2").pinned) == ()
     with pytest.raises(PermissionDenied):
