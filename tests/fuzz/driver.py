@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from tests.fuzz import (
+    binary_targets,
     blob_targets,
     chunk_targets,
     dataset_targets,
@@ -41,6 +42,7 @@ TARGETS: Final[dict[str, Target]] = {
         link_targets,
         log_targets,
         runtime_targets,
+        binary_targets,
         blob_targets,
         metric_targets,
         chunk_targets,
