@@ -205,7 +205,7 @@ def traffic(job: Json) -> str:
 def data_wait(job: Json, metrics: dict[str, float]) -> str:
     """The wait for registered datasets that is going on, else that of a step; empty where none are read."""
     workers = job.get("workers") or ()
-    longest = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default={})
+    longest: Json = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default={})
     if (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:
         problems = [one["data_problem"] for one in (longest, *workers) if one.get("data_problem")]
         why = f": {printable(problems[0])}" if problems else ""

@@ -43,8 +43,18 @@ class _Wait(Struct, frozen=True, array_like=True):
     problem: str
 
 
+_thread = threading.local()
+
+
+def waited_here_s() -> float:
+    """The sum of this thread's waits that are over."""
+    return float(getattr(_thread, "waited_s", 0.0))
+
+
 def tell_worker(since_s: float, problem: str = "", *, is_over: bool) -> None:
     """Say that this thread has been waiting since ``since_s`` (monotonic). Never blocks; outside of a job nobody listens."""
+    if is_over:
+        _thread.waited_s = waited_here_s() + time.monotonic() - since_s
     name, _, word = os.environ.get(VARIABLE, "").partition(":")
     if not name:
         return

@@ -139,6 +139,11 @@ class Batches:
         loader = self._loader
         if self._is_indexed or self._is_stateful:
             return
+        if reads_registered() and isinstance(loader, sys.modules[_READER].Batches):
+            raise DistroMLError(
+                "What a dataset's batches() returns keeps to one rank and world size. Give run.batches the dataset itself: "
+                "run.batches(dataset, batch_size=...)."
+            )
         if isinstance(loader, Iterator) or not isinstance(loader, Iterable):
             raise DistroMLError(
                 f"run.batches needs something that can be iterated again, such as a DataLoader, not a {type(loader).__name__}."

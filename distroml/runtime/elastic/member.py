@@ -26,6 +26,7 @@ from torch import nn
 from distroml.errors import DistroMLError
 from distroml.reports import Marks, StepTiming, WorkerPhase
 from distroml.runtime.control.console import say
+from distroml.runtime.control.data_waits import DATA_WAIT
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import end_process
 from distroml.runtime.control.messages import Progress
@@ -41,6 +42,7 @@ from distroml.runtime.elastic.saving import Saver
 from distroml.runtime.elastic.settlement import SCRATCH, Meeting
 from distroml.runtime.elastic.state import State
 from distroml.runtime.script.relay_wire import Waiting
+from distroml.runtime.script.telling import log
 from distroml.runtime.training.compression.feedback import ErrorFeedback
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
@@ -55,6 +57,7 @@ ORDER_TIMEOUT_S = 10.0
 COMPARE_EVERY = 100
 """Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
 _STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
+_DATA_WAIT = "#data_wait"
 
 
 class Member:
@@ -91,6 +94,8 @@ class Member:
         self._marks = Marks()
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
+        self._data_wait_s: float | None = None
+        """Of the present step; None: it has taken no batch of a registered dataset."""
         self._can_exchange = True
         """False after an error within an exchange, in which the others may still wait."""
         self._pid = os.getpid()
@@ -144,6 +149,9 @@ class Member:
             self._can_exchange = False
             raise
         self._waited_s += time.monotonic() - began_s
+
+    def waited_for_data(self, seconds: float) -> None:
+        self._data_wait_s = (self._data_wait_s or 0.0) + seconds
 
     def _save_on_leaving(self) -> None:
         if self._has_threads():
@@ -207,7 +215,7 @@ class Member:
     def _train(self) -> Iterator[int]:
         clock, meter, stop = StepClock(), TrafficMeter(self.group, self._spec), False
         while self.step < self._total_steps and not stop:
-            began_s, self._waited_s = time.monotonic(), 0.0
+            began_s, self._waited_s, self._data_wait_s = time.monotonic(), 0.0, None
             self.in_step = True
             try:
                 yield self.step
@@ -253,6 +261,7 @@ class Member:
         state.check_unchanged()
         mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
         mine[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
+        mine[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
         if group.world_size > 1:
             mine[_BUFFERS] = state.buffers()
             if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
@@ -266,6 +275,8 @@ class Member:
             )
         if len(buffers := own.pop(_BUFFERS, [])) > 1:
             state.average_buffers(buffers)
+        if (waits_s := [float(one) for one in own.pop(_DATA_WAIT) if one]) and group.rank == 0:
+            log({DATA_WAIT: max(waits_s)}, step=done)
         stop = any(own.pop(_STOP))
         saves = any(own.pop(_SAVE)) or stop or done == self._total_steps
         self._keeping.commit(group, done, own, saves=saves)

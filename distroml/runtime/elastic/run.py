@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, SupportsFloat
+from typing import TYPE_CHECKING, Any, SupportsFloat, overload
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -146,6 +146,22 @@ class Run:
         for name, thing in named.items():
             self._registry.add(thing, name)
 
+    @overload
+    def batches(
+        self,
+        loader: Iterable[Any],
+        *,
+        batch_size: int,
+        seed: int = 0,
+        drop_last: bool = False,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> DatasetBatches: ...
+
+    @overload
+    def batches(
+        self, loader: Iterable[Any], *, seed: int = 0, sharded: bool | None = None
+    ) -> Batches: ...
+
     def batches(
         self,
         loader: Iterable[Any],
@@ -155,7 +171,7 @@ class Run:
         batch_size: int | None = None,
         drop_last: bool = False,
         collate: Callable[[list[Any]], Any] | None = None,
-    ) -> Batches | DatasetBatches:
+    ) -> Batches:
         """Register a loader, or a ``distroml.dataset``. ``next`` of the result is this rank's next batch, epoch after epoch.
 
         Args:
@@ -200,7 +216,8 @@ class Run:
             Schedule(len(dataset), size, drop_last),
             self._place_in_loop,
             lambda: self.interrupted,
-            seed=seed,
+            lambda waited_s: self._begun("next(batches)").waited_for_data(waited_s),
+            seed=seed or dataset.seed,
             collate=collate,
         )
         self.register(batches)

@@ -172,7 +172,7 @@ class ScriptProgress:
         if self._waited_s is not None:
             wait_s = min(self._waited_s, lasted_s) / steps
             self._waited_s = max(0.0, self._waited_s - lasted_s)
-            if self._tells_waits:
+            if self._tells_waits and DATA_WAIT not in self._sources:  # the script may know better
                 self._pending.setdefault(self.step, {}).setdefault(DATA_WAIT, wait_s)
         if began_s is not None:
             self._clock.add(lasted_s / steps, 0.0, 0.0, 0.0, wait_s)

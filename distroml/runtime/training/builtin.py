@@ -78,10 +78,13 @@ class BuiltinAdapter(FrameworkAdapter):
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         metrics = super().evaluate(state, dist)
-        if metrics and self.spec.model == "transformer":
+        if metrics and self._predicts_tokens():
             metrics.pop("accuracy", None)
             metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 700.0))
         return metrics
+
+    def _predicts_tokens(self) -> bool:
+        return self.spec.dataset == "text"
 
     def _split(self, spec: JobSpec) -> tuple[Dataset, Dataset]:
         if self._parts is None:
@@ -107,6 +110,9 @@ class RegisteredAdapter(BuiltinAdapter):
 
     def build_holdout(self, spec: JobSpec) -> None:
         """``dataset_options.evaluate_on`` names one."""
+
+    def _predicts_tokens(self) -> bool:
+        return self.spec.model == "transformer"
 
 
 def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapter:

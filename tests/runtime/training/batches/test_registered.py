@@ -234,6 +234,7 @@ def test_options_of_run_batches_that_would_have_no_effect_are_refused(tmp_path: 
         (dataset, {}, "batch_size of run.batches"),
         (dataset, {"batch_size": 4, "sharded": True}, "leave 'sharded' out"),
         (dataset, {"batch_size": 64, "drop_last": True}, "fewer samples than batch_size"),
+        (dataset.batches(4), {}, "the dataset itself"),
         ([1, 2], {"batch_size": 4}, "makes its batches itself"),
     ):
         with pytest.raises(DistroMLError, match=said):
