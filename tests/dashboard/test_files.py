@@ -39,5 +39,6 @@ async def test_the_policy_allows_nothing_inline_and_nothing_from_elsewhere() -> 
     assert headers["Content-Type"] == "text/html; charset=utf-8"
     policy = dict(rule.split(" ", 1) for rule in headers["Content-Security-Policy"].split("; "))
     assert policy.pop("require-trusted-types-for") == "'script'"
+    assert policy.pop("img-src") == "'self' data:"
     assert policy["default-src"] == policy["frame-ancestors"] == "'none'"
     assert set(policy.values()) == {"'none'", "'self'"}

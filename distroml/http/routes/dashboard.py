@@ -16,13 +16,14 @@ from distroml.http.table import Access, Answer, Call, Route
 
 PAGE = "index.html"
 POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
 """Nothing inline, nothing from elsewhere, and no string ever becomes markup.
 
-'self' does not let in what a job has written: that is served as bytes, with ``nosniff``.
+'self' does not let in what a job has written: that is served as bytes, with ``nosniff``. ``data:`` is for the thumbnails of
+samples; an image from there can neither run nor fetch anything.
 """
 _TYPES = {
     ".html": "text/html",

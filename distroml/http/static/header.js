@@ -8,6 +8,7 @@ import { button } from "./widgets.js";
 const SUMMARY_MS = 5000;
 const LINKS = [
   ["/", "Cluster"],
+  ["/datasets", "Datasets"],
   ["/projects", "Projects"],
 ];
 

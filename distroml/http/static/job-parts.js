@@ -2,10 +2,12 @@
 
 import { el } from "./dom.js";
 import { bytes, capital, count, dateAndTime, duration, figure, joined, now, plural, timeOfDay } from "./format.js";
-import { TONE, isDone, isWaiting, metricsOf, standing } from "./model.js";
-import { card, empty, labels, note, pill, progressBar, spacer, table } from "./widgets.js";
+import { TONE, isDone, isWaiting, metricsOf, standing, waitsForData } from "./model.js";
+import { card, datasetLink, empty, labels, note, pill, progressBar, spacer, table, tileList } from "./widgets.js";
 
 const MAX_EVENTS = 300;
+const MAX_NAMED_RANKS = 8;
+const DIGEST_CHARACTERS = 12;
 const PHASE_TONE = { TRAINING: "go", FAILED: "bad", EXITED: "bad", FINISHED: "ok" };
 
 export function heading(job, buttons) {
@@ -21,6 +23,7 @@ export function heading(job, buttons) {
       el("div", { class: "row" }, buttons),
     ),
     el("p", { class: isWaiting(job) ? "notice" : "soft", "aria-live": "polite" }, job.reason),
+    dataNotice(job.workers.filter(waitsForData)),
     job.layout?.warning ? el("p", { class: "notice" }, job.layout.warning) : null,
     job.layout && el("p", { class: "soft" }, strategy(job.layout)),
     job.spec.script && el("pre", { class: "command", "aria-label": "Command" }, job.spec.script),
@@ -29,6 +32,18 @@ export function heading(job, buttons) {
     el("div", { class: "soft mono" }, joined(`project ${job.project}`, job.job_id, job.run_id)),
     !isEndless(job) && progressBar(job),
   );
+}
+
+function dataNotice(waiting) {
+  if (!waiting.length) return null;
+  const ranks = waiting.map((worker) => worker.rank);
+  const who =
+    ranks.length > MAX_NAMED_RANKS
+      ? `${count(ranks.length)} ranks`
+      : `rank${ranks.length > 1 ? "s" : ""} ${ranks.join(", ")}`;
+  const longest = Math.max(...waiting.map((worker) => worker.data_waiting_s));
+  const why = waiting.find((worker) => worker.data_problem)?.data_problem ?? "The store is slow.";
+  return el("p", { class: "notice", "data-key": "data" }, `Waiting for data: ${who}, for ${duration(longest)}. ${why}`);
 }
 
 const ALONG_AXIS = { replica: "replicas", shard: "shards", pipeline: "stages", tensor: "slices" };
@@ -43,22 +58,20 @@ const isEndless = (job) => Boolean(job.spec.script) && !job.total_steps;
 /** A script tells neither epochs nor samples, saves by itself, and need not say how many steps it has. */
 export function tiles(job) {
   const { script } = job.spec;
-  const { loss, throughput, accuracy } = job.metrics;
+  const { loss, throughput, accuracy, data_wait: dataWait } = job.metrics;
   const saved = job.checkpoints.newest_step;
-  const all = [
+  return tileList([
     ["Step", count(job.step), job.total_steps ? ` of ${count(job.total_steps)}` : null],
     !script && ["Epoch", job.epoch],
     ["Loss", figure(loss)],
     !script && ["Samples/s", figure(throughput)],
+    dataWait !== undefined && ["Data wait", duration(dataWait), " in the last step"],
     accuracy !== undefined && ["Accuracy", figure(accuracy)],
     ["Generation", job.generation],
     ["Restarts", job.restarts],
     script ? job.workers.length && standbyTile(job) : ["Checkpoint", saved === null ? "none" : count(saved)],
     timeTile(job),
-  ];
-  const tile = ([name, value, more]) =>
-    el("div", {}, el("dt", {}, name), el("dd", {}, value, el("span", { class: "more" }, more)));
-  return el("dl", { class: "tiles num" }, all.filter(Boolean).map(tile));
+  ]);
 }
 
 function timeTile(job) {
@@ -81,6 +94,13 @@ function sentBy({ timing }) {
   return sent === uncompressed ? bytes(sent) : `${bytes(sent)} (${bytes(uncompressed)} uncompressed)`;
 }
 
+const readsData = (worker) => waitsForData(worker) || Number.isFinite(worker.timing?.data_wait_s);
+
+function dataWaitOf(worker) {
+  if (waitsForData(worker)) return pill(`${duration(worker.data_waiting_s)} so far`, "warn live");
+  return readsData(worker) ? `${duration(worker.timing.data_wait_s)} a step` : "–";
+}
+
 export function workers(job) {
   if (!job.workers.length)
     return empty(isDone(job) ? "The run is over; its workers have ended." : "No workers are assigned.");
@@ -99,8 +119,24 @@ export function workers(job) {
     holders.length > 0 && ["Pieces", piecesOf],
     ["Step", (worker) => count(worker.step), "right"],
     job.workers.some((worker) => worker.timing?.bytes_sent) && ["Sent per step", sentBy, "right"],
+    job.workers.some(readsData) && ["Data wait", dataWaitOf, "right"],
   ];
   return table("Workers", columns, job.workers);
+}
+
+/** The registered datasets that it was pinned to when it was submitted. */
+export function datasets(job) {
+  if (!job.datasets?.length) return null;
+  const weights = job.datasets.reduce((sum, one) => sum + one.weight, 0);
+  const order = ({ lanes }) => joined(lanes.order, plural(lanes.count, "lane"), `windows of ${lanes.window_chunks}`);
+  const columns = [
+    ["Dataset", (one) => datasetLink(one.dataset, job.project, job.workers.length && job.job_id), "text"],
+    job.datasets.length > 1 && ["Share", (one) => `${figure((100 * one.weight) / weights)} %`, "right"],
+    ["Samples", (one) => count(one.samples), "right"],
+    ["Order", order, "nowrap"],
+    ["Digest", (one) => el("span", { title: one.digest }, one.digest.slice(0, DIGEST_CHARACTERS)), "mono"],
+  ];
+  return card("Datasets", null, table("Datasets", columns, job.datasets));
 }
 
 export function files(job, page, path) {

@@ -25,6 +25,12 @@ export const isDone = (job) => DONE.includes(job.status);
 /** Whether its reason says why it does not train. */
 export const isWaiting = (job) => WAITS.includes(job.status) || job.status === "PAUSED";
 
+/** A shorter wait is over before anybody has read of it. */
+const LEAST_DATA_WAIT_S = 1;
+
+/** Whether a worker stands still for a registered dataset. */
+export const waitsForData = (worker) => worker.data_waiting_s >= LEAST_DATA_WAIT_S;
+
 /** How it ended, such as STOPPED, or its status while it is active. */
 export const standing = (job) => job.outcome ?? job.status;
 

@@ -4,7 +4,7 @@ import { get, poll } from "./api.js";
 import { MAX_CURVES } from "./chart.js";
 import { el, show } from "./dom.js";
 import { ago, bytes, count, duration, figure, joined } from "./format.js";
-import { TONE, isDone, isWaiting, metricsOf, standing } from "./model.js";
+import { TONE, isDone, isWaiting, metricsOf, standing, waitsForData } from "./model.js";
 import {
   button,
   card,
@@ -99,7 +99,11 @@ function jobTable(jobs, chosen, toggle) {
     ["Job", (job) => [jobLink(job), labels(job)], "text"],
     [
       "Status",
-      (job) => [el("span", { title: job.reason }, pill(standing(job))), isWaiting(job) && note(job.reason)],
+      (job) => [
+        el("span", { title: job.reason }, pill(standing(job))),
+        isWaiting(job) && note(job.reason),
+        job.workers.some(waitsForData) && note("waits for data"),
+      ],
       "text",
     ],
     ["Project", (job) => job.project],

@@ -36,8 +36,9 @@ const needsPolling = (data) => !data.live && !isDone(data.job);
 
 /** Fills the page once the job is known, and keeps it current. Returns the function that draws the job. */
 function build({ root, signal, caller }, data, reloadJob) {
-  const [top, timeline, workers, rest] = [
+  const [top, timeline, workers, datasets, rest] = [
     el("section", { class: "card" }),
+    el("div"),
     el("div"),
     el("div"),
     el("div", { class: "stack" }),
@@ -47,6 +48,7 @@ function build({ root, signal, caller }, data, reloadJob) {
     top,
     el("div", { class: "two" }, metrics.element, card("What happened", null, timeline)),
     card("Workers", null, workers),
+    datasets,
     log.element,
     files.element,
     rest,
@@ -58,6 +60,7 @@ function build({ root, signal, caller }, data, reloadJob) {
     show(top, parts.heading(job, jobButtons(job, data.path, caller, reloadJob)), parts.tiles(job));
     show(timeline, parts.timeline(job, data.checkpoints, data.incidents));
     show(workers, parts.workers(job));
+    show(datasets, parts.datasets(job));
     show(rest, parts.result(job), parts.specification(job));
     metrics.draw();
   }

@@ -67,6 +67,13 @@ export function labels({ group, tags }) {
   );
 }
 
+/** Each of `all` is [name, value, what follows it in small letters], or something false. */
+export function tileList(all) {
+  const tile = ([name, value, more]) =>
+    el("div", {}, el("dt", {}, name), el("dd", {}, value, el("span", { class: "more" }, more)));
+  return el("dl", { class: "tiles num" }, all.filter(Boolean).map(tile));
+}
+
 export function setTitle(...parts) {
   document.title = clean([...parts, "DistroML"].join(" · "));
 }
@@ -78,4 +85,10 @@ export function setConnection(tone, text) {
 
 export function jobLink({ job_id: id, name }) {
   return [el("a", { href: `#/jobs/${id}` }, el("strong", {}, name)), el("div", { class: "soft mono nowrap" }, id)];
+}
+
+/** With a `job`, the page shows which hosts read the files in that. */
+export function datasetLink(reference, project, job) {
+  const query = new URLSearchParams({ project, ...(job && { job }) });
+  return el("a", { href: `#/datasets/${reference}?${query}` }, el("strong", {}, reference));
 }
