@@ -61,6 +61,11 @@ async def test_samples(
     assert (value["kind"], bool(value["thumbnail"])) == (kind, kind == "image")
 
 
+async def test_labels_have_names(api: Api, world: BlobWorld, tmp_path: Path) -> None:
+    await plant(api.node, world.blobs["a"], write_dataset("images", tmp_path / "wiki", 2, 2))
+    assert (await api.get("/api/datasets/wiki")).json["classes"] == ["part-00000", "part-00001"]
+
+
 @pytest.mark.parametrize(
     ("query", "status", "field"),
     [

@@ -60,6 +60,7 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
     """A version with what its index says of it."""
 
     fields: list[FieldView]
+    classes: Annotated[list[str], Meta(description="of image folders: the name of each label")]
     findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
     warnings: Annotated[tuple[str, ...], Meta(description="what its registration had to tell")]
     lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
@@ -101,6 +102,7 @@ def dataset_view(version: DatasetVersion) -> DatasetView:
 def dataset_details(version: DatasetVersion, summary: Summary) -> DatasetDetails:
     return DatasetDetails(
         fields=[FieldView(one.name, one.type) for one in summary.fields],
+        classes=summary.settings.get("classes", []),
         findings=[FindingView(one.file, one.line, one.reason) for one in summary.findings],
         warnings=summary.warnings,
         lanes=lanes_for(version.extent, shuffle=version.shuffle),

@@ -184,7 +184,7 @@ def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layou
     elif told is None:
         raise InvalidDataset(
             f"Nothing says what type the tokens in {name!r} have. Give --dtype (uint16 is usual up to 65,536 different "
-            f'tokens, else uint32), or put a {DESCRIPTION} beside it: {{"dtype": "uint16", "context": 2048}}.'
+            f'tokens, else uint32), or register a folder that also has a {DESCRIPTION}: {{"dtype": "uint16", "context": 2048}}.'
         )
     elif size_bytes % np.dtype(told).itemsize:
         raise Broken(f"its {size_bytes:,} bytes are no whole number of {told}")
@@ -229,8 +229,8 @@ def _width(name: str, layout: _Layout, context: int | None) -> int:
         return layout.width
     if context is None:
         raise InvalidDataset(
-            f"Nothing says how long the samples in {name!r} are. Give --context, such as 2048, or put "
-            f'"context" into a {DESCRIPTION} beside it.'
+            f"Nothing says how long the samples in {name!r} are. Give --context, such as 2048, or register "
+            f'a folder that also has a {DESCRIPTION} with "context".'
         )
     return context + 1
 
