@@ -31,6 +31,7 @@ BETWEEN_RANKS = (
     "training/gradients/host_sum.py",
     "training/gradients/layout.py",
     "training/group/host_line.py",
+    "training/group/logical_shards.py",
     "training/pieces/state_transfer.py",
     "training/pieces/transfer.py",
     "training/sharded/transport.py",
