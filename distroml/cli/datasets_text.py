@@ -13,6 +13,7 @@ from distroml.client.sizes import size
 from distroml.dataset_tasks import progress_of
 from distroml.text.quantities import counted
 
+MAX_CLASSES = 20
 RECENT: Final = timedelta(days=1)
 DOING: Final = {"index": "Indexing", "verify": "Verifying", "prepare": "Preparing"}
 
@@ -40,13 +41,18 @@ def described(version: Json) -> Iterator[str]:
     yield "Fields:"
     width = max((len(one["name"]) for one in version["fields"]), default=0)
     yield from (f"  {one['name']:<{width}}  {one['type']}" for one in version["fields"])
+    if classes := version["classes"]:
+        more = len(classes) - MAX_CLASSES
+        yield f"Classes: {', '.join(classes[:MAX_CLASSES])}" + (
+            f" and {more:,} more" if more > 0 else ""
+        )
     if version["findings"]:
         broken = counted(version["skipped"], "broken sample")
         yield f"Left out ({broken}):" if version["skipped"] else "Left out:"
         for one in version["findings"]:
             line = f", line {one['line']}" if one["line"] else ""
             yield f"  {one['file']}{line}: {one['reason']}"
-    yield from (f"Warning: {one}" for one in version.get("warnings", ()))
+    yield from (f"Warning: {one}" for one in version["warnings"])
 
 
 def open_tasks(tasks: Sequence[Json], now: datetime) -> list[Json]:

@@ -24,6 +24,7 @@ from distroml.runtime.datasets.node_link import NodeLink
 from distroml.runtime.datasets.opening import of_job, own_supply
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.reading.transforms import Transform
+from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.opening import open_store
 from distroml.text.quantities import counted
 
@@ -56,7 +57,7 @@ def dataset(
     how = _parsing(parsing)
     if reference is None:
         _check_options([], how, url, project)
-        return Dataset(_of_job(), transform=transform, seed=seed)
+        return Dataset(patiently(_of_job), transform=transform, seed=seed)
     weights = _weights(reference)
     _check_options([_is_place(one) for one in weights], how, url, project)
     members = [
@@ -131,7 +132,7 @@ def _named(reference: str, url: str | None, project: str | None) -> Member:
     try:
         link = NodeLink.of_environment() if url is None else None
         if link is not None:
-            return _through_node(link, reference, project)
+            return patiently(lambda: _through_node(link, reference, project), what=reference)
         return _through_client(reference, url, project)
     except (NotFound, Unavailable) as error:
         if os.path.isdir(reference):

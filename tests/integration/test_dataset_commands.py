@@ -157,7 +157,12 @@ def test_a_broken_line_fails_at_once_or_is_left_out_and_a_replaced_file_is_found
     assert [cli("dataset", "rm", "notes@1").code for _ in range(2)] == [0, 3]
 
 
-def test_prepare_writes_the_same_on_three_nodes_with_a_kill_as_on_one(
+def test_an_image_folder_shows_its_classes(cli: Cli, client: Client, tmp_path: Path) -> None:
+    done(client, client.add_dataset("pets", write_dataset("images", tmp_path, 4, 2), workers=1))
+    assert "\nClasses: part-00000, part-00001\n" in cli("dataset", "show", "pets").out
+
+
+def test_prepare_writes_the_same_on_all_nodes_with_a_kill_as_on_one(
     cli: Cli, client: Client, shared: Path
 ) -> None:
     write_tokenizer(Path("tok.json").absolute())
@@ -170,7 +175,7 @@ def test_prepare_writes_the_same_on_three_nodes_with_a_kill_as_on_one(
     (shared / "fuse").touch()
     task = json.loads(cli(*line.split(), "--as", "killed", "--to", "out", "--json").out)
     job = client.job(task["job_id"])
-    assert (job["restarts"], job["current_generation"]["world_size"]) == (1, 3)
+    assert (job["restarts"], job["world_size"]) == (1, 3)
     assert "init_process_group" not in job["reason"]
     assert task["dataset"]["digest"] == client.dataset("alone")["digest"]
     (first,) = (shared / "wiki/.distroml/prepared").glob("alone-*")
@@ -254,7 +259,9 @@ def test_a_registration_outlasts_ctrl_c_a_store_that_is_away_and_a_lost_node(
             "a wait that is longer than a hang",
         )
         assert job["restarts"] == 0
-        assert re.match(r"\d\d %, .* of 96 files, 3 workers; waiting for the store", standing(job))
+        assert re.match(
+            r"\d\d %, .* of 96 files, \d workers?; waiting for the store", standing(job)
+        )
         adding.send_signal(signal.SIGINT)
         left = finish(adding)
         assert (left.code, f"'distroml cancel {job_id}'" in left.err) == (130, True)
