@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from bench.data.samples import Corpus, Sample
 
 BATCH, SEED = 256, 1
+SMALL_LITDATA = "litdata, 1 MB chunks"
 SHUFFLE_BUFFER = 10_000
 """Of Hugging Face's streaming, as in its guide; its default is 1,000."""
 
@@ -130,7 +131,7 @@ OURS = {
 }
 PEERS = {
     "litdata": Loader(("litdata",), _LITDATA_S3, "litdata", _litdata),
-    "litdata, 1 MB chunks": Loader(("litdata",), _LITDATA_S3, "litdata-small", _litdata),
+    SMALL_LITDATA: Loader(("litdata",), _LITDATA_S3, "litdata-small", _litdata),
     "HF streaming jsonl": Loader(
         ("datasets",), ("s3fs",), "jsonl", partial(_hugging_face_streaming, "json")
     ),

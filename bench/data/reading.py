@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from bench.data.bucket import Bucket, bucket_at
-from bench.data.loaders import BATCH, OURS, PEERS
+from bench.data.loaders import BATCH, OURS, PEERS, SMALL_LITDATA
 from bench.data.probe import Reading
 from bench.data.sides import Sides
 from bench.data.workload import Scale, register
@@ -115,16 +115,16 @@ async def _stage(bench: Bench[Scale], samples: int | None) -> AsyncIterator[Stag
 
 async def epoch(bench: Bench[Scale]) -> list[Row]:
     """All read from the page cache. Besides, ours and litdata read from S3, with empty caches."""
-    corpus = bench.scale.corpus
+    corpus, wanted = bench.scale.corpus, [side for side in PEERS if side != SMALL_LITDATA]
     async with _stage(bench, corpus.samples) as stage:
         versions = await stage.versions()
         turns = {side: await stage.ours(side, from_bucket=False, in_job=False) for side in OURS}
-        turns |= await stage.peers(versions, from_bucket=False)
+        turns |= await stage.peers(filter(versions.__contains__, wanted), from_bucket=False)
         turns[FROM_S3] = await stage.ours("jsonl", from_bucket=True, in_job=True)
         remote = await stage.peers(versions.keys() & {START_PEER}, from_bucket=True)
         turns |= {f"{side} from S3": turn for side, turn in remote.items()}
         taken = await _in_turns(bench, turns)
-    return epoch_rows(taken, f"{corpus}, batches of {BATCH}; {_about(versions, PEERS)}")
+    return epoch_rows(taken, f"{corpus}, batches of {BATCH}; {_about(versions, wanted)}")
 
 
 def epoch_rows(taken: Taken, note: str) -> list[Row]:
@@ -133,22 +133,22 @@ def epoch_rows(taken: Taken, note: str) -> list[Row]:
     groups = {side: median([one.groups_per_batch for one in runs]) for side, runs in taken.items()}
     peers = [side for side in PEERS if side in taken]
 
-    def row(what: str, side: str, peer: str | None, aim: Aim | None = None, note: str = "") -> Row:
+    def row(what: str, side: str, peer: str, aim: Aim | None = None, note: str = "") -> Row:
         return compare(
             f"{what}: {side} ({groups[side]:.0f} groups)",
             "1/s",
             "higher",
             ours=rates[side],
             peer_name=f"{peer} ({groups[peer]:.0f} groups)" if peer in taken else "not measured",
-            peer=rates.get(peer or "", []),
+            peer=rates.get(peer, []),
             aim=aim,
             note=note,
         )
 
-    rows = []
+    rows: list[Row] = []
     for side in OURS:
         as_well = [peer for peer in peers if groups[peer] >= AS_WELL * groups[side]]
-        fastest = max(as_well, key=lambda peer: median(rates[peer]), default=None)
+        fastest = max(as_well, key=lambda peer: median(rates[peer]), default="")
         rows.append(
             row("samples per processor second", side, fastest, SPEED_AIM, "" if rows else note)
         )
