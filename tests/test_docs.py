@@ -50,7 +50,8 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 def test_every_page_is_in_the_readme_or_in_an_overview() -> None:
     overviews = [
-        ROOT / "docs" / f"{name}.md" for name in ("architecture", "deploy", "scripts", "strategies")
+        ROOT / "docs" / f"{name}.md"
+        for name in ("architecture", "datasets", "deploy", "scripts", "strategies")
     ]
     linked = {
         (document.parent / target).resolve()
@@ -82,7 +83,8 @@ def test_flags_of_the_node_named_in_the_readme_exist() -> None:
     known = {word.strip("[],()") for word in build_parser().format_help().split()}
     of_submit = {"--code", "--follow", "--lr", "--set", "--workers"}
     of_teams = {"--ca-file", "--expires", "--project", "--storage"}
-    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_submit - of_teams:
+    of_others = of_submit | of_teams | {"--format", "--include"}
+    for flag in set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)) - of_others:
         assert flag in known, flag
 
 

@@ -15,7 +15,7 @@ ENV PATH=/opt/distroml/bin:$PATH
 
 # What the layers below are made from. Each is built again only if the file that it copies from here has changed.
 FROM base AS inputs
-ARG EXTRAS=digits,kubernetes,oidc,postgres,s3,tls,tracing
+ARG EXTRAS=data,digits,kubernetes,oidc,postgres,s3,tls,tracing
 COPY . /src
 RUN cd /src \
     && pip wheel --no-cache-dir --no-deps --wheel-dir /out . \
