@@ -106,7 +106,7 @@ async def recording(client: AsyncClient, spec: Json, signs: Path, **variables: o
     """Submit a job of ``Recording``."""
     await asyncio.to_thread(signs.mkdir)
     env = {name: str(value) for name, value in {"SIGNS": signs, **variables}.items()}
-    return str((await client.submit(spec | {"entrypoint": RECORDING, "env": env}))["job_id"])
+    return str((await client.submit({"entrypoint": RECORDING, "env": env} | spec))["job_id"])
 
 
 async def script(client: AsyncClient, source: str, signs: Path, **fields: Any) -> str:

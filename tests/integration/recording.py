@@ -16,7 +16,9 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
+import distroml
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.dist import Dist
 from distroml.spec import JobSpec
@@ -43,6 +45,31 @@ class Recording(FrameworkAdapter):
         with (signs / "record").open("a") as file:
             file.write(json.dumps([dist.step, dist.shard, numbers]) + "\n")
         return super().train_step(state, batch, dist)
+
+
+class Opening(FrameworkAdapter):
+    """Opens its datasets itself."""
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        return nn.Linear(4, 2)
+
+    def build_dataset(self, spec: JobSpec) -> Any:
+        return distroml.dataset("near")
+
+    def build_holdout(self, spec: JobSpec) -> Any:
+        return distroml.dataset("far")
+
+
+class Loading(Recording):
+    """Reads the job's dataset in the process of a loader."""
+
+    def build_dataloader(self, spec: JobSpec, shard: int, shards: int) -> Any:
+        size = spec.hyperparameters.batch_size
+        return DataLoader(distroml.dataset(), size, collate_fn=self.collate, num_workers=1)
+
+
+def as_pair(sample: dict[str, Any]) -> tuple[list[float], int]:
+    return sample["x"], sample["label"]
 
 
 def _is_due(variable: str, step: int, signs: Path) -> bool:

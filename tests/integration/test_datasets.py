@@ -195,10 +195,22 @@ async def test_a_built_in_model_learns_from_one_dataset_and_is_evaluated_on_anot
     assert (await trained(client, spec))["result"]["metrics"]["accuracy"] > 0.9
 
 
-async def test_a_pipeline_of_the_transformer_reads_text_as_bytes(client: AsyncClient) -> None:
+async def test_what_an_adapter_opens_itself_is_read_like_what_its_job_names(
+    client: AsyncClient,
+) -> None:
+    named = await trained(client, spec_for("near", workers=1, dataset_options=TABLE))
+    options = {"transform": "tests.integration.recording:as_pair"}
+    spec = spec_for("far", workers=1, dataset_options=options)
+    own = await trained(client, spec | {"entrypoint": "tests.integration.recording:Opening"})
+    assert own["result"]["sample_digest"] == named["result"]["sample_digest"]
+    assert "accuracy" in own["result"]["metrics"]
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+async def test_the_transformer_reads_text_as_bytes(client: AsyncClient, strategy: str) -> None:
     shape = {"context": 24, "width": 16, "layers": 2}
     spec = spec_for("near", model="transformer", model_options=shape, epochs=3)
-    spec |= {"distributed": {"strategy": "pipeline"}, "dataset_options": {"evaluate_on": "far"}}
+    spec |= {"distributed": {"strategy": strategy}, "dataset_options": {"evaluate_on": "far"}}
     spec["hyperparameters"]["lr"] = 0.02
     assert (await trained(client, spec))["result"]["metrics"]["perplexity"] < 30
 

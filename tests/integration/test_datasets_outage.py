@@ -142,6 +142,9 @@ async def _submit(outage: Outage, cluster: LocalCluster) -> None:
             return await recording(client, spec_for(f"{name}-s3"), signs / name, DIES_AT=DIES_AT)
         if name == "bereaved":
             return await recording(client, spec_for("late-s3"), signs / name)
+        if name == "loader":
+            spec = spec_for("late-s3", workers=1, entrypoint="tests.integration.recording:Loading")
+            return await recording(client, spec, signs / name)
         if name == "hangs":
             return await recording(client, spec_for("late-s3"), signs / name, HANGS_AT=DIES_AT)
         if name == "own":
@@ -151,7 +154,7 @@ async def _submit(outage: Outage, cluster: LocalCluster) -> None:
         spec = spec_for("late-s3", workers=1, dataset_options=options)
         return str((await client.submit(spec))["job_id"])
 
-    for name in ("own", "elastic", "late", "cancelled", "bereaved", "hangs", *FORMATS):
+    for name in ("own", "elastic", "late", "cancelled", "bereaved", "hangs", "loader", *FORMATS):
         outage.job_ids[name] = await submitted(name)
         job = await _waited(cluster, client, outage.job_ids[name], 0.3)
         if name == "bereaved":
@@ -202,6 +205,11 @@ async def test_a_script_has_each_sample_once(outage: Outage, name: str, kills: i
 async def test_a_model_that_waits_for_its_first_sample_is_not_late(outage: Outage) -> None:
     assert outage.meanwhile["late"]["status"] == "STARTING"
     assert (await completed(outage.client, outage.job_ids["late"]))["restarts"] == 0
+
+
+async def test_the_wait_of_a_loader_s_process_is_its_worker_s(outage: Outage) -> None:
+    assert (await completed(outage.client, outage.job_ids["loader"]))["restarts"] == 0
+    assert sum(await data_waits(outage.client, outage.job_ids["loader"])) > DEADLINE_S
 
 
 async def test_a_rank_that_really_hangs_afterwards_is_found(outage: Outage) -> None:

@@ -206,9 +206,8 @@ class Run:
         drop_last: bool,
         collate: Callable[[list[Any]], Any] | None,
     ) -> DatasetBatches:
-        from distroml.runtime.elastic.dataset_batches import (
-            DatasetBatches,  # see ``reads_registered``
-        )
+        # Not at the top: see ``reads_registered``.
+        from distroml.runtime.elastic.dataset_batches import DatasetBatches
 
         size = _whole(batch_size, "batch_size of run.batches(dataset)", least=1)
         batches = DatasetBatches(

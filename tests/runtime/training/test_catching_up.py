@@ -33,9 +33,16 @@ class Saver:
 def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     """A generation that goes on from step 10, at which a checkpoint is due."""
     run = SimpleNamespace(
-        state=SimpleNamespace(step=10), evaluated=10, course=Course(), blob=lambda adapter: None
+        state=SimpleNamespace(step=10),
+        evaluated=10,
+        course=Course(),
+        blob=lambda adapter, position: None,
     )
-    source = SimpleNamespace(cursor=lambda step: SimpleNamespace(batch=5), batches_per_epoch=50)
+    source = SimpleNamespace(
+        cursor=lambda step: SimpleNamespace(batch=5),
+        batches_per_epoch=50,
+        position=lambda step, shards: None,
+    )
     spec = convert_spec({"checkpointing": {"every_n_steps": 5}})
     adapter = SimpleNamespace(spec=spec)
     training = Training(
