@@ -22,9 +22,9 @@ from chaos import machine, mutants, run, schedule
 from chaos.cluster import CannotStart
 from chaos.kinds import BY_NAME, Kind, Need, UnknownFault, chosen, possible
 from chaos.network import NetworkUnusable
-from chaos.objects import NoObjects
+from chaos.objects import NoObjects, missing_for_objects
 from chaos.records import JobEnded, Violation, read_history
-from chaos.specs import SCRIPTS, WITH_TORCH
+from chaos.specs import DATASET, SCRIPTS, TRAINED, WITH_TORCH
 from chaos.tally import Tally
 
 HELD, BROKEN, NOTHING = 0, 1, 2
@@ -80,7 +80,9 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     one = commands.add_parser("run", help="one run: faults drawn from a seed, then the judgement")
-    _common(one, scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH))
+    _common(
+        one, scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH), dataset=False
+    )
     one.add_argument("--seed", type=int, help="of schedule and clients (default: a fresh one, printed)")  # fmt: skip
     one.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
     one.set_defaults(do=_run)
@@ -98,7 +100,7 @@ def _parser() -> argparse.ArgumentParser:
     verdict.set_defaults(do=_judge)
 
     soak = commands.add_parser("soak", help="many seeds, and a tally over all")
-    _common(soak, scripts="all")
+    _common(soak, scripts="all", dataset=not missing_for_objects())
     soak.add_argument("--hours", type=_hours, default=2.0, metavar="H", help="(default: 2)")
     soak.add_argument("--seed", type=int, help="of the first run (default: a fresh one, printed)")
     soak.add_argument("--duration", type=_duration, default=SOAK_RUN_S, metavar="S", help=f"of each run's faults, s (default: {SOAK_RUN_S:g})")  # fmt: skip
@@ -113,11 +115,12 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _common(parser: argparse.ArgumentParser, *, scripts: str) -> None:
+def _common(parser: argparse.ArgumentParser, *, scripts: str, dataset: bool) -> None:
     parser.add_argument("--faults", default="all", metavar="WHICH", help="families and kinds, comma-separated (default: all)")  # fmt: skip
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3, help="voters (default: 3)")
     parser.add_argument("--jobs", type=_jobs, default=2, metavar="N", help="training jobs at a time (default: 2)")  # fmt: skip
     parser.add_argument("--scripts", type=_scripts, default=scripts, metavar="WHICH", help=f"script jobs that take turns beside them: all, none, or some of {','.join(SCRIPTS)} (default: {scripts})")  # fmt: skip
+    parser.add_argument("--dataset", action=argparse.BooleanOptionalAction, default=dataset, help=f"one of the training jobs reads a registered dataset from the object store (default: {'yes' if dataset else 'no'})")  # fmt: skip
     parser.add_argument("--no-namespaces", action="store_true", help="loopback addresses, without faults of the network")  # fmt: skip
     _keep(parser)
 
@@ -146,6 +149,7 @@ def _plan(given: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Pl
         schedule=schedule.draw(seed, given.duration, given.nodes, kinds),
         kinds=tuple(kind.name for kind in kinds),
         jobs=given.jobs,
+        specs=(*TRAINED, DATASET) if given.dataset else tuple(TRAINED),
         scripts=given.scripts,
         namespaces=not given.no_namespaces,
     )

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Struct
 
 import distroml
-from chaos import aftermath, leftovers, report
+from chaos import aftermath, dataset, leftovers, report
 from chaos.checkers import Limits, counts, judge
 from chaos.cluster import HTTP_PORT, PEER_PORT, SLOTS, CannotStart, Cluster
 from chaos.ending import END_TIMEOUT_S
@@ -38,7 +38,7 @@ from chaos.records import (
 )
 from chaos.schedule import Schedule
 from chaos.shipping import witnessed
-from chaos.specs import OBJECTS, TRAINED, kept_in
+from chaos.specs import DATASET, OBJECTS, TRAINED, kept_in
 from chaos.under_test.edits import Edit
 from chaos.workload import Workload
 
@@ -109,7 +109,7 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
         slots=SLOTS + (SCRIPT_SLOTS if plan.scripts else 0),
         mutant=plan.edits,
         namespaces=plan.namespaces,
-        objects=not set(plan.specs).isdisjoint(kept_in(OBJECTS)),
+        objects=not set(plan.specs).isdisjoint((DATASET, *kept_in(OBJECTS))),
     )
     async with cluster:
         cluster.history.write(
@@ -133,14 +133,18 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
             schedule.seed,
             jobs=plan.jobs,
             specs=plan.specs,
-            first=_aimed_at(schedule),
+            first=(DATASET,) if DATASET in plan.specs else _aimed_at(schedule),
             scripts=plan.scripts,
         )
+        if DATASET in plan.specs:
+            await dataset.prepare(cluster)
         await workload.prepare(references)
         player, enough, over = Player(cluster, schedule), asyncio.Event(), asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(Observers(cluster).run_until(over), name="observers")
             work = group.create_task(workload.run_until(enough), name="workload")
+            if DATASET in plan.specs:
+                group.create_task(dataset.forget_until(cluster, enough), name="caches")
             await player.play()
             enough.set()
             await work

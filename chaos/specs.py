@@ -82,6 +82,18 @@ TRAINED: dict[str, Spec] = {
     },
 }
 
+DATASET = "lines"
+"""Names a registered dataset in the object store, and the job that trains on it. A run has them only if it is asked to."""
+_ON_DATASET: Spec = {
+    "model": "transformer",
+    "model_options": {"layers": 1, "heads": 2, "width": 32, "context": 32},
+    "dataset": DATASET,
+    "resources": {"workers": 3, "min_workers": 1},
+    "hyperparameters": {"batch_size": 12, "epochs": 100, "optimizer": "adamw"},
+    "steps": 400,
+    "seed": 17,
+}
+
 SCRIPTS: dict[str, Spec] = {
     "plain": {
         "script": "python -m chaos.scripts.plain --steps 160",
@@ -128,7 +140,7 @@ def spec_of(name: str, stores: Mapping[str, str]) -> Spec:
     Args:
         stores: URLs of the stores that all nodes see, by kind.
     """
-    spec = _VICTIM if name == VICTIM else (TRAINED | SCRIPTS)[name]
+    spec = (TRAINED | SCRIPTS | {VICTIM: _VICTIM, DATASET: _ON_DATASET})[name]
     found = [stores[kind] for kind in _STORES.get(name, ()) if kind in stores]
     when = {} if name in SCRIPTS else _SAVING
     saving = {**when, "store": found[0]} if found else when

@@ -41,7 +41,7 @@ class Workload:
 
     Args:
         jobs: training jobs that are kept going at the same time.
-        specs: names in ``specs.TRAINED``; all of them come before one comes again.
+        specs: names in ``specs.TRAINED``, or ``specs.DATASET`` where that is registered; all of them come before one comes again.
         first: names of which one is to be the first.
         scripts: names in ``specs.SCRIPTS``; one of them is kept going beside the training jobs.
     """

@@ -68,11 +68,14 @@ async def outage(strike: Strike) -> Inflicted:
 
 
 async def _in_use(strike: Strike, store: str) -> None:
-    """Waits a moment for it. Raises Unfit where no job has its checkpoints there."""
+    """Waits a moment for it. Raises Unfit where no job has its checkpoints or its dataset there."""
 
     async def look() -> list[dict[str, Any]]:
-        jobs = await strike.active_jobs()
-        return [job for job in jobs if job["spec"]["checkpointing"]["store"] == store]
+        return [
+            job
+            for job in await strike.active_jobs()
+            if job["spec"]["checkpointing"]["store"] == store or job.get("datasets")
+        ]
 
     if not await strike.soon(look):
         raise Unfit("there is no job now whose checkpoints are in the object store")

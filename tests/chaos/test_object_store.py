@@ -365,6 +365,18 @@ async def test_a_fault_that_would_hit_no_job_is_unfit(monkeypatch: pytest.Monkey
     assert found.outages == {}
 
 
+async def test_a_job_on_a_dataset_is_worth_a_fault_wherever_it_saves() -> None:
+    found = StubObjects()
+    made = strike(found, "s3-down", how="reset")
+
+    async def active_jobs() -> list[dict[str, Any]]:
+        return [{"spec": {"checkpointing": {"store": LOCAL}}, "datasets": [{"dataset": "lines@1"}]}]
+
+    made.active_jobs = active_jobs  # type: ignore[method-assign]
+    await INFLICT["s3-down"](made)
+    assert found.outages == {7: Outage(down=RESET)}
+
+
 def test_every_choice_of_every_kind_is_an_outage() -> None:
     kinds = [kind for kind in KINDS if Need.OBJECTS in kind.needs]
     assert {kind.name for kind in kinds} == {"s3-down", "s3-slow", "s3-errors"}
