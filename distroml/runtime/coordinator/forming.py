@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from distroml.commands import FormGeneration, PlaceSpares
 from distroml.consensus.usage import takes_gpus, usage_of
+from distroml.dataset_tasks import runs_the_program
 from distroml.model import Generation, Job, JobStatus, Member
 from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoint_progress import progress, write_decisions
@@ -36,6 +37,8 @@ from distroml.runtime.coordinator.owners import OWNERS_LEVEL, Ownership, ownersh
 from distroml.runtime.coordinator.placement import Placement, Request, describe, side_by_side
 from distroml.runtime.layout.placement import has_pieces, layout_of
 
+MAX_NAMED_NODES = 8
+
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
 
@@ -59,6 +62,7 @@ def request_of(
         survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
         prepared=tuple(member.node for member, fact in left if not _keeps_its_place(job, fact)),
         held=_held(job, facts, now, settings, left) if recovering else "",
+        held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
         gpus=takes_gpus(job.spec),
         admitted=usage_of(job).slots,
@@ -111,6 +115,17 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: 
     if awaited is not None:
         return f"checkpoint of step {awaited} is being committed"
     return ""
+
+
+def _held_if_short(
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey
+) -> str:
+    """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours."""
+    if not seen.freeing or not runs_the_program(job.spec):
+        return ""
+    if now.monotonic_s - sighting_of(job, facts).since_s >= job.backoff_s + settings.settle_s:
+        return ""
+    return f"more slots are about to be free on {', '.join(seen.freeing[:MAX_NAMED_NODES])}"
 
 
 def _awaited(

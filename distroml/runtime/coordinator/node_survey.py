@@ -6,7 +6,7 @@ detector says, so that the rest of the turn sees the statuses as they will be on
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
@@ -99,6 +99,8 @@ class Survey(Struct, frozen=True, kw_only=True):
     """Nodes whose first report or reachability results must arrive before anything is placed."""
     returning_slots: int
     """Slots of nodes that cannot get work now but may be back soon."""
+    freeing: tuple[str, ...] = ()
+    """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
 
     @property
     def without_slots(self) -> list[str]:
@@ -172,7 +174,9 @@ def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSett
         name: _view(node, facts.nodes.get(name), node_sighting_of(node, facts), now, settings)
         for name, node in sorted(state.nodes.items())
     }
-    hosts = _hosts(state, views)
+    used = state.slots_used()
+    hosts = _hosts(state, views, used)
+    free = {host.node: host.free for host in hosts}
     hosting = {host.node for host in hosts if not host.closed}
     absent = {name: view for name, view in views.items() if name not in hosting}
     return Survey(
@@ -180,11 +184,13 @@ def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSett
         hosts=hosts,
         unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
         returning_slots=sum(v.node.slots for v in absent.values() if _may_return(v, now, settings)),
+        freeing=tuple(n for n, v in views.items() if _frees(v, free.get(n, 0) + used.get(n, 0))),
     )
 
 
-def _hosts(state: ClusterState, views: dict[str, NodeView]) -> tuple[Host, ...]:
-    used = state.slots_used()
+def _hosts(
+    state: ClusterState, views: dict[str, NodeView], used: Mapping[str, int]
+) -> tuple[Host, ...]:
     reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
     oldest = min((report.applied_index for report in reports.values()), default=state.index)
     released = {
@@ -271,6 +277,10 @@ def _awaited(view: NodeView, now: Now, settings: ReconcilerSettings) -> bool:
     if view.report is not None and view.report.reach.settled:
         return False
     return now.monotonic_s - view.sighting.since_s < settings.settle_s
+
+
+def _frees(view: NodeView, free_or_assigned: int) -> bool:
+    return view.status is NodeStatus.ALIVE and not view.unfit and free_or_assigned < view.node.slots
 
 
 def _may_return(view: NodeView, now: Now, settings: ReconcilerSettings) -> bool:

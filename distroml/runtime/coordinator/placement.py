@@ -64,6 +64,8 @@ class Request(Struct, frozen=True, kw_only=True):
     """Nodes of its spares, once for each."""
     held: str = ""
     """Why it may not start yet (backoff); its slots are kept for it meanwhile."""
+    held_if_short: str = ""
+    """The same, but only if it would start with fewer than ``workers``."""
     project: str = DEFAULT_PROJECT
     gpus: bool = False
     """Whether each of its workers counts as a GPU."""

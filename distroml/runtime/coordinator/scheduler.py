@@ -225,9 +225,11 @@ class _Pass:
         self._offered = offer(self._left.values())
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
-        if not request.held:
+        is_short = len(placed.members) < request.workers
+        held = request.held or (request.held_if_short if is_short else "")
+        if not held:
             self._starting.append((request, placed))
-        return request.held
+        return held
 
     def _too_large(self, request: Request) -> str:
         if request.least > self._total:
