@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+import math
 import tempfile
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import BinaryIO, Final, cast
+from itertools import groupby
+from typing import BinaryIO, Final, NamedTuple, cast
 
 from blake3 import blake3
 
@@ -21,10 +23,13 @@ from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import HASH_BYTES
 from distroml.runtime.datasets.indexing.parts import Part, part_of
 from distroml.runtime.datasets.indexing.planning import Plan
-from distroml.runtime.datasets.indexing.streams import StoredFile
+from distroml.runtime.datasets.indexing.streams import StoredFile, read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
-MAX_FILES_IN_FLIGHT = 32
+SMALL_FILE_BYTES = 2**16
+MAX_RUN_FILES = 16
+"""Handing a small file from thread to thread costs more than scanning it, so several make a run."""
+MAX_RUNS_IN_FLIGHT = 32
 MAX_BYTES_IN_FLIGHT = 2**26
 """Of the files that are fetched while an earlier one is scanned; none counts for more than it reads ahead."""
 LARGE_CHUNK_BYTES = 2**26
@@ -36,6 +41,16 @@ _IN_MEMORY_BYTES: Final = 2**26
 
 Progress = Callable[[int, int], None]
 """Is told how many files and bytes of a scan are done. What it raises ends the scan."""
+
+
+class _Flight(NamedTuple):
+    """Files that are being fetched and scanned."""
+
+    files: list[Listed]
+    found: Future[list[Scanned]]
+    ahead_bytes: int
+    stored: StoredFile | None = None
+    """Of a file that goes alone."""
 
 
 def scan(
@@ -53,57 +68,89 @@ def scan(
     """
     given_up = threading.Event()
     with (
-        ThreadPoolExecutor(MAX_FILES_IN_FLIGHT, "dataset-fetch") as fetchers,
+        ThreadPoolExecutor(MAX_RUNS_IN_FLIGHT, "dataset-fetch") as fetchers,
         ThreadPoolExecutor(1, "dataset-scan") as scanner,
     ):
 
-        def begin(file: Listed) -> tuple[StoredFile, Future[Scanned]]:
-            stored = StoredFile(store, file, fetchers, given_up)
-            return stored, scanner.submit(_scan_file, plan, parsing, file, stored)
+        def begin(run: list[Listed]) -> _Flight:
+            if len(run) > 1:
+                fetched = fetchers.submit(_read_whole, store, run, given_up)
+                found = scanner.submit(_scan_fetched, plan, parsing, run, fetched)
+                return _Flight(run, found, sum(file.size_bytes for file in run))
+            stored = StoredFile(store, run[0], fetchers, given_up)
+            found = scanner.submit(_scan_streamed, plan, parsing, run[0], stored)
+            return _Flight(run, found, stored.ahead_bytes, stored)
 
         try:
-            return part_of(_in_order(sorted(files), begin, progress))
+            return part_of(_in_order(_runs(sorted(files)), begin, progress))
         finally:
             given_up.set()
             scanner.shutdown(cancel_futures=True)
 
 
+def _runs(files: list[Listed]) -> list[list[Listed]]:
+    """Consecutive small files go to a thread together, as far as that leaves work for all threads. Others go alone."""
+    length = min(MAX_RUN_FILES, math.ceil(len(files) / (2 * MAX_RUNS_IN_FLIGHT)))
+    runs: list[list[Listed]] = []
+    for is_small, group in groupby(files, lambda file: 0 < file.size_bytes <= SMALL_FILE_BYTES):
+        alike, step = list(group), length if is_small else 1
+        runs += (alike[first : first + step] for first in range(0, len(alike), step))
+    return runs
+
+
 def _in_order(
-    files: list[Listed],
-    begin: Callable[[Listed], tuple[StoredFile, Future[Scanned]]],
-    progress: Progress,
+    runs: list[list[Listed]], begin: Callable[[list[Listed]], _Flight], progress: Progress
 ) -> Iterator[tuple[Listed, Scanned]]:
     """Each file with what was found in it. The next ones are fetched meanwhile, so small files cost no round trip each."""
-    waiting = deque(files)
-    flying: deque[tuple[StoredFile, Future[Scanned]]] = deque()
-    done_bytes = 0
-    for done, file in enumerate(files):
+    waiting = deque(runs)
+    flying: deque[_Flight] = deque()
+    done = done_bytes = 0
+    while waiting or flying:
         while (
             waiting
-            and len(flying) < MAX_FILES_IN_FLIGHT
-            and sum(stored.ahead_bytes for stored, _ in flying) < MAX_BYTES_IN_FLIGHT
+            and len(flying) < MAX_RUNS_IN_FLIGHT
+            and sum(one.ahead_bytes for one in flying) < MAX_BYTES_IN_FLIGHT
         ):
             flying.append(begin(waiting.popleft()))
-        stored, scanning = flying.popleft()
-        while not wait([scanning], PROGRESS_INTERVAL_S).done:
-            progress(done, done_bytes + stored.reached_bytes)
-        yield file, scanning.result()
-        done_bytes += file.size_bytes
-        progress(done + 1, done_bytes)
+        first = flying.popleft()
+        while not wait([first.found], PROGRESS_INTERVAL_S).done:
+            progress(done, done_bytes + (first.stored.reached_bytes if first.stored else 0))
+        yield from zip(first.files, first.found.result(), strict=True)
+        done += len(first.files)
+        done_bytes += sum(file.size_bytes for file in first.files)
+        progress(done, done_bytes)
 
 
-def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFile) -> Scanned:
+def _read_whole(store: DataStore, files: list[Listed], given_up: threading.Event) -> list[bytes]:
+    return [read_range(store, file, 0, file.size_bytes, given_up) for file in files]
+
+
+def _scan_fetched(
+    plan: Plan, parsing: Parsing, files: list[Listed], fetched: Future[list[bytes]]
+) -> list[Scanned]:
+    return [
+        _scan_file(plan, parsing, file, io.BytesIO(data))
+        for file, data in zip(files, fetched.result(), strict=True)
+    ]
+
+
+def _scan_streamed(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFile) -> list[Scanned]:
     try:
         with io.BufferedReader(stored) as stream:
-            scanned = _scan_stored(plan, parsing, file, stream)
+            return [_scan_file(plan, parsing, file, stream)]
+    finally:
+        if stored.failure:  # it is not the file's fault, whatever the format has made of it
+            raise stored.failure from None
+
+
+def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> Scanned:
+    try:
+        scanned = _scan_stored(plan, parsing, file, stream)
     except BrokenFile as error:
         if parsing.on_error == "refuse":
             raise
         told = f"{file.name} is left out: {error.finding.reason}."
         return Scanned(skipped=1, findings=[error.finding], warnings=[told])
-    finally:
-        if stored.failure:  # it is not the file's fault, whatever the format has made of it
-            raise stored.failure from None
     if not scanned.cuts:
         scanned.warnings.append(f"{file.name} has no samples.")
     elif (largest := max(cut.length for cut in scanned.cuts)) > max(
