@@ -92,7 +92,7 @@ async def test_a_registration_shows_how_far_it_has_come(cluster: LocalCluster, t
     await tab.page.route("**/api/jobs/*", job_runs)
     await tab.page.goto(f"{cluster.urls[0]}/#/datasets")
     row = tab.rows("Tasks").first
-    await expect(row).to_contain_text(re.compile(r"slow.*registering.* of \d+ B · 1 file"))
+    await expect(row).to_contain_text(re.compile(r"slow.*registration.* of \d+ B · 1 file"))
     await expect(row.get_by_role("progressbar")).to_have_attribute("value", "0.5")
     await tab.screenshot("datasets-in-progress")
     await tab.page.unroute_all(behavior="ignoreErrors")

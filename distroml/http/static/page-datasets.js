@@ -7,7 +7,7 @@ import { card, datasetLink, empty, note, pill, setTitle, table, tabs } from "./w
 
 const MAX_ROWS = 500;
 const MAX_TASKS = 20;
-const DOING = { index: "registering", verify: "verifying", prepare: "preparing" };
+const KINDS = { index: "registration", verify: "verification", prepare: "preparation" };
 const TASK_TONE = { running: "go live", done: "ok", failed: "bad" };
 const FILTERS = {
   // Versions come by project, name and number.
@@ -42,7 +42,7 @@ export function datasetsPage({ root, signal, query }) {
         chosen.length ? versionTable(chosen.slice(0, MAX_ROWS)) : empty(none),
         chosen.length > MAX_ROWS && empty(`The first ${MAX_ROWS} are listed here; 'distroml dataset ls' lists all.`),
       ),
-      tasks.length > 0 && card("In progress and lately", null, taskTable(tasks)),
+      tasks.length > 0 && card("Tasks", null, taskTable(tasks)),
     );
   }
 
@@ -83,7 +83,7 @@ function taskTable(tasks) {
   const columns = [
     ["Dataset", (task) => [nameOf(task), note(task.url)], "text"],
     ["Project", (task) => task.project],
-    ["Job", (task) => el("a", { href: `#/jobs/${task.job_id}`, class: "accent" }, DOING[task.kind] ?? task.kind)],
+    ["Job", (task) => el("a", { href: `#/jobs/${task.job_id}`, class: "accent" }, KINDS[task.kind] ?? task.kind)],
     ["Status", (task) => pill(task.status, TASK_TONE[task.status])],
     ["Progress", (task) => (isRunning(task) ? progress(task.job) : [task.reason, task.notes.map(note)]), "text wide"],
     ["Begun", (task) => el("span", { title: task.created_at }, ago(task.created_at)), "right soft"],
