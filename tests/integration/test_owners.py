@@ -26,11 +26,17 @@ async def shards_while_training(
 
     def trains(job: Json) -> bool:
         assert not job["finished_at"], job["reason"]
-        files = [notes(job, one) for one in job["workers"] if one["phase"] == "TRAINING"]
+        files = [notes(job, one) for one in job["workers"]]
         return len(files) == ranks and all(f.exists() and f.stat().st_size > 64 for f in files)
 
     job = await cluster.until(
         lambda: client.job(job_id), trains, f"{ranks} ranks to train", timeout_s=120
+    )
+    await cluster.until(
+        lambda: client.dataset_placement("wiki", job_id=job_id),
+        lambda page: page["generation"] == job["generation"],
+        "the log to know that this generation has taken over",
+        timeout_s=120,
     )
     for worker in job["workers"]:
         page = await client.dataset_placement("wiki", job_id=job_id, host=worker["node"])
