@@ -23,10 +23,6 @@ from distroml.runtime.datasets.index import Field
 
 UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
 """What pyarrow raises for broken bytes."""
-_OBJECT_BYTES = 48
-"""About what Python adds to a value."""
-_MOST_LISTED_ROWS = 2**16
-"""Numbers of longer columns become objects only when they are asked for, which is a little slower."""
 
 Getter = Callable[[int], Any]
 Picture = Callable[[bytes], Any]
@@ -72,7 +68,7 @@ class _Batch:
         ]
         self._constants = constants
         self.rows: int = batch.num_rows
-        self.size_bytes: int = batch.nbytes + _OBJECT_BYTES * batch.num_rows * batch.num_columns
+        self.size_bytes: int = batch.get_total_buffer_size()
 
     def __getitem__(self, row: int, /) -> Sample:
         sample = self._constants.copy()
@@ -95,9 +91,9 @@ def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
     """For the rows that are not null."""
     kind = column.type
     if _is_number(kind):
-        return _items(numbers_of(column))
+        return numbers_of(column).item
     if is_text(kind) or is_bytes(kind):
-        return _objects(column)
+        return _strings(column)
     if isinstance(kind, pa.FixedShapeTensorType):
         flat, axes = _getter(column.storage, None, picture), kind.permutation
         return lambda row: np.array(np.reshape(flat(row), kind.shape).transpose(axes), order="C")
@@ -113,13 +109,21 @@ def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
     return _others(column)
 
 
-def _items(values: NDArray[Any]) -> Getter:
-    get: Getter = values.tolist().__getitem__ if len(values) <= _MOST_LISTED_ROWS else values.item
-    return get
-
-
-def _objects(column: pa.Array) -> Getter:
-    return _items(without_views(column).to_numpy(zero_copy_only=False))
+def _strings(column: pa.Array) -> Getter:
+    """Text or bytes, made when they are asked for: making all at once would touch their memory twice."""
+    if types.is_fixed_size_binary(column.type):
+        column = column.cast(pa.large_binary())
+    column = without_views(column)
+    if not len(column):
+        return lambda row: None
+    _, offsets, values = column.buffers()
+    is_large = types.is_large_string(column.type) or types.is_large_binary(column.type)
+    width = np.dtype(np.int64 if is_large else np.int32)
+    bounds = np.frombuffer(offsets, width, len(column) + 1, column.offset * width.itemsize)
+    bound, data = bounds.item, memoryview(values or b"")
+    if is_text(column.type):
+        return lambda row: str(data[bound(row) : bound(row + 1)], "utf-8")
+    return lambda row: data[bound(row) : bound(row + 1)].tobytes()
 
 
 def without_views(column: pa.Array) -> pa.Array:
@@ -154,9 +158,9 @@ def _lists(column: pa.Array, feature: Any, picture: Picture) -> Getter:
         if len(lengths) and lengths.min() == lengths.max():
             matrix = numbers[bounds[0] : bounds[-1]].reshape(len(lengths), lengths[0])
             return lambda row: matrix[row].copy()
-        bound = _items(bounds)
+        bound = bounds.item
         return lambda row: numbers[bound(row) : bound(row + 1)].copy()
-    get, bound = _getter(values, _inner(feature), picture), _items(bounds)
+    get, bound = _getter(values, _inner(feature), picture), bounds.item
 
     def listed(row: int) -> list[Any]:
         return [get(at) for at in range(bound(row), bound(row + 1))]
@@ -197,9 +201,10 @@ def _others(column: pa.Array) -> Getter:
         zone = "Z" if getattr(kind, "tz", None) else ""
         return lambda row: f"{times[row]}{zone}"
     if types.is_duration(kind):
-        return _items(column.to_numpy(zero_copy_only=False) / np.timedelta64(1, "s"))
+        seconds: NDArray[Any] = column.to_numpy(zero_copy_only=False) / np.timedelta64(1, "s")
+        return seconds.item
     if types.is_time(kind):
-        return _objects(column.cast(pa.string()))
+        return _strings(column.cast(pa.string()))
     if types.is_decimal(kind):
         return lambda row: float(column[row].as_py())
     return lambda row: column[row].as_py()

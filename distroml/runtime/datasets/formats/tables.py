@@ -63,19 +63,16 @@ def count(table: pa.Table, tally: Tally) -> None:
     try:
         table.validate(full=True)
         tally.found.fields = columns.fields_of(table.schema)
-        rows = columns.rows_of(table, {}, pictures.check)  # finds text that is not UTF-8
+        rows = columns.rows_of(table, {}, pictures.check)
     except Broken:
         raise
     except columns.UNREADABLE as error:
         raise Broken(f"its data are damaged ({error})") from None
     sizes = [size for batch in columns.batches_of(table) for size in _row_sizes(batch)]
-    if not any("image" in one.type for one in tally.found.fields):
-        tally.keep(sizes)
-        return
     for row, size_bytes in enumerate(sizes):
         try:
             rows[row]
-        except Broken as error:
+        except columns.UNREADABLE as error:
             tally.reject(error)
         else:
             tally.keep([size_bytes])

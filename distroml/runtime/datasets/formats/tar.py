@@ -6,7 +6,7 @@ The standard library's ``tarfile`` takes some 30 µs for a member, several times
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import Final
 
@@ -79,13 +79,13 @@ def members(read: Callable[[int, int], bytes], end: int, *, checks: bool) -> Ite
         at += -size % BLOCK + size
 
 
-def checked_members(data: bytes) -> Iterable[Member]:
+def checked_members(data: bytes) -> Iterator[Member]:
     """The members in bytes that ``members`` has gone through before."""
     return _plain_members(data) or members(lambda a, b: data[a:b], len(data), checks=False)
 
 
-def _plain_members(data: bytes) -> list[Member]:
-    """All headers at once, which is five times as fast. Empty unless these are only files with short names."""
+def _plain_members(data: bytes) -> Iterator[Member] | None:
+    """All headers at once, which is five times as fast. None unless these are only files with short names."""
     blocks = np.frombuffer(data, _BLOCK_FIELDS, len(data) // BLOCK)
     places = np.flatnonzero(blocks["magic"] == b"ustar")
     digits = blocks["size"][places] - np.uint8(ord("0"))
@@ -99,11 +99,11 @@ def _plain_members(data: bytes) -> list[Member]:
         and (blocks["kind"][places] == FILE).all()
         and not blocks["prefix"][places].any()
     ):
-        return []
+        return None
     names = blocks["name"][places].tolist()
     if b"\0" in b"".join(names):
-        return []
-    return list(zip(repeat(FILE), names, ((places + 1) * BLOCK).tolist(), sizes.tolist()))
+        return None
+    return zip(repeat(FILE), names, ((places + 1) * BLOCK).tolist(), sizes.tolist())
 
 
 def _no_header(offset: int, length: int) -> str:

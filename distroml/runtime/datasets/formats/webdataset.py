@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, BinaryIO
@@ -32,7 +33,7 @@ MAX_EXTENSIONS = 256
 """Different ones in an archive. More come from dots within keys, as in ``photo.2024-05-01.jpg``."""
 _LINK = -1
 """In the place of a size."""
-_OVERHEAD_BYTES = 600
+_OVERHEAD_BYTES = 160
 
 _Group = tuple[bytes, list[tuple[bytes, int, int]]]
 """A sample's key, and extension, offset and size of its members."""
@@ -65,27 +66,28 @@ class WebDataset:
 
 
 class _Samples:
+    """Keeps flat arrays: objects for each member would double the time, in misses of the cache and in collections."""
+
     def __init__(self, data: bytes) -> None:
-        self._data = data
-        self._groups = list(_groups(tar.checked_members(data)))
-        self._decoders = _Decoders()
-        self.size_bytes = len(data) + _OVERHEAD_BYTES * len(self._groups)
+        numbers: dict[bytes, int] = {}
+        members: list[int] = []
+        firsts, keys = [0], []
+        for key, found in _groups(tar.checked_members(data)):
+            for extension, at, size in found:
+                members += numbers.setdefault(extension, len(numbers)), at, at + size
+            firsts.append(len(members))
+            keys.append(key.decode(errors="replace"))
+        self._data, self._keys = data, tuple(keys)
+        self._members, self._firsts = array("q", members), array("q", firsts)
+        self._decoders = [(name, codec_of(name).decode) for name in map(_field_name, numbers)]
+        self.size_bytes = len(data) + _OVERHEAD_BYTES * len(keys)
 
     def __getitem__(self, row: int, /) -> Sample:
-        key, members = self._groups[row]
-        data, decoders = self._data, self._decoders
-        sample = {KEY: key.decode(errors="replace")}
-        for extension, at, size in members:
-            name, decode = decoders[extension]
-            sample[name] = decode(data[at : at + size])
+        data, members, sample = self._data, self._members, {KEY: self._keys[row]}
+        for at in range(self._firsts[row], self._firsts[row + 1], 3):
+            name, decode = self._decoders[members[at]]
+            sample[name] = decode(data[members[at + 1] : members[at + 2]])
         return sample
-
-
-class _Decoders(dict[bytes, tuple[str, Callable[[bytes], Any]]]):
-    def __missing__(self, extension: bytes) -> tuple[str, Callable[[bytes], Any]]:
-        name = _field_name(extension)
-        self[extension] = name, codec_of(name).decode
-        return self[extension]
 
 
 def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:

@@ -64,6 +64,8 @@ COLUMNS: dict[str, tuple[pa.DataType, list[Any], str, list[Any] | None]] = {
     "flag": (pa.bool_(), [True, None, False], "bool", None),
     "text": (pa.large_string(), ["größe", None, ""], "string", None),
     "data": (pa.binary(2), [b"\0\xff", None, b"ab"], "bytes", None),
+    "blob": (pa.binary(), [b"", None, b"\xff"], "bytes", None),
+    "blank": (pa.string(), ["", "", None], "string", None),
     "none": (pa.null(), [None] * 3, "null", None),
     "words": (pa.list_(pa.string()), [["a", None], None, []], "string[]", None),
     "tags": (
