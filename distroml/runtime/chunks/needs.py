@@ -11,6 +11,7 @@ from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion, PinnedDataset
 from distroml.errors import DistroMLError
 from distroml.runtime.chunks.budget import cached_in_play_bytes
+from distroml.runtime.datasets.by_hash import ByHash
 from distroml.runtime.datasets.disk_cache import DiskCache
 from distroml.store_urls import is_on_disk
 
@@ -97,15 +98,14 @@ class Needs:
                 self._tell(shares)
 
     def _tell(self, shares: list[Share]) -> None:
-        planned: set[bytes] = set()
+        planned = ByHash[None]()
         others = set()
         for share in shares:
             others.add(share.job_id)
             with contextlib.suppress(DistroMLError):  # without an index, it is one of the others
                 if share.is_planned:
-                    for one in share.pinned:
-                        if not is_on_disk(one.dataset.url):
-                            planned.update(chunks_of(self._index(one.dataset), one, share))
+                    for digest in self._planned(share):
+                        planned.part(digest)[digest] = None
                     others.remove(share.job_id)
         in_play_bytes = sum(
             cached_in_play_bytes(one.pinned, len(one.shards_here), one.shards) for one in shares
@@ -114,3 +114,9 @@ class Needs:
             lambda digest, user: digest in planned or user in others,
             max(in_play_bytes, self._cache.budget_bytes // UNKNOWN_IN_PLAY_PARTS),
         )
+        planned.clear()  # or it would be freed in one call
+
+    def _planned(self, share: Share) -> Iterator[bytes]:
+        for one in share.pinned:
+            if not is_on_disk(one.dataset.url):
+                yield from chunks_of(self._index(one.dataset), one, share)

@@ -12,9 +12,10 @@ import logging
 import os
 import re
 import secrets
+import struct
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from distroml.host.disk_room import spare_bytes
@@ -31,6 +32,7 @@ _log = logging.getLogger(__name__)
 
 Found = tuple[float, bytes, int]
 """A chunk on the disk: when it was used, its hash, and its size."""
+_FOUND = struct.Struct("d16sq")
 
 
 class DiskCache:
@@ -52,7 +54,7 @@ class DiskCache:
 
     def count(self) -> None:
         """Take over what an earlier process left; the cache may be in use meanwhile."""
-        for _, digest, size_bytes in _oldest_first(self._found(abandoned_s=0.0)):
+        for _, digest, size_bytes in self._found(abandoned_s=0.0):
             with self._lock:
                 if digest not in self._ledger:
                     self._ledger.used(digest, size_bytes, NOBODY)
@@ -143,19 +145,17 @@ class DiskCache:
         _log.warning("datasets are read without the cache in %s: %s", self.directory, why)
 
     def _found(self, abandoned_s: float) -> Iterator[Found]:
-        """All chunks; removes what other processes began to write so long ago. Foreign files are left alone."""
-        own = f"{os.getpid()}-"
-        for folder in _entries(self.directory):
-            for entry in _entries(folder.path) if _FOLDER.fullmatch(folder.name) else ():
-                with contextlib.suppress(OSError):
-                    about = entry.stat()
-                    if _FILE.fullmatch(entry.name):
-                        digest = bytes.fromhex(folder.name + entry.name)
-                        yield about.st_mtime, digest, about.st_size
-                    elif entry.name.endswith(ASIDE):
-                        age_s = ABANDONED_S if entry.name.startswith(own) else abandoned_s
-                        if time.time() - about.st_mtime >= age_s:
-                            os.unlink(entry.path)
+        """All chunks, the least recently used first. Foreign files are left alone.
+
+        They are sorted folder by folder and kept packed: sorting a million at once would keep all other threads waiting,
+        and so would the collector, over as many tuples.
+        """
+        folders = [one for one in _entries(self.directory) if _FOLDER.fullmatch(one.name)]
+        packed = [
+            b"".join(_FOUND.pack(*one) for one in sorted(_found_in(folder, abandoned_s)))
+            for folder in folders
+        ]
+        return heapq.merge(*map(_FOUND.iter_unpack, packed))
 
     def _path(self, digest: bytes) -> Path:
         name = digest.hex()
@@ -200,20 +200,25 @@ class SharedCache(DiskCache):
     def _count_anew(self) -> None:
         ledger = Ledger()
         ledger.reconsider(lambda *_: True, self.budget_bytes // self.IN_PLAY_PARTS)
-        for used_at, digest, size_bytes in _oldest_first(self._found(ABANDONED_S)):
+        for used_at, digest, size_bytes in self._found(ABANDONED_S):
             ledger.used(digest, size_bytes, self.USER if used_at >= self._since else NOBODY)
         with self._lock:
             self._ledger = ledger
         self._make_room(0, self.budget_bytes)
 
 
-def _oldest_first(found: Iterable[Found]) -> Iterator[Found]:
-    """``sorted`` would keep all other threads waiting, for seconds where there are a million."""
-    heap: list[Found] = []
-    for one in found:
-        heapq.heappush(heap, one)
-    while heap:
-        yield heapq.heappop(heap)
+def _found_in(folder: os.DirEntry[str], abandoned_s: float) -> Iterator[Found]:
+    """The chunks of a folder; removes what other processes began to write so long ago."""
+    own = f"{os.getpid()}-"
+    for entry in _entries(folder.path):
+        with contextlib.suppress(OSError):
+            about = entry.stat()
+            if _FILE.fullmatch(entry.name):
+                yield about.st_mtime, bytes.fromhex(folder.name + entry.name), about.st_size
+            elif entry.name.endswith(ASIDE):
+                age_s = ABANDONED_S if entry.name.startswith(own) else abandoned_s
+                if time.time() - about.st_mtime >= age_s:
+                    os.unlink(entry.path)
 
 
 def _entries(directory: str | Path) -> list[os.DirEntry[str]]:

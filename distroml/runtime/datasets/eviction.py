@@ -11,60 +11,63 @@ hardly ever. So chunks go in this order:
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from itertools import chain
+
+from distroml.runtime.datasets.by_hash import ByHash, Row
 
 NOBODY = ""
 """The user of what is read for no job, and of what is found on the disk."""
 MAX_ENTRIES = 1_000_000
 """Each takes a file, and some 300 bytes of memory."""
-_Row = OrderedDict[bytes, str]
-"""The last user by hash, in the order of use."""
 
 
 class Ledger:
     """Not thread-safe, but ``in`` may be asked at any time."""
 
     def __init__(self) -> None:
-        self.size_bytes = 0
-        self._sizes: dict[bytes, int] = {}
-        self._idle: _Row = OrderedDict()
-        self._needed: _Row = OrderedDict()
-        self._in_play: _Row = OrderedDict()
+        self.size_bytes = self._count = 0
+        self._sizes = ByHash[int]()
+        self._idle, self._needed, self._in_play = Row(), Row(), Row()
+        """Each with the last user of its chunks, in the order of use."""
         self._in_play_bytes = self._in_play_limit_bytes = 0
 
     def __contains__(self, digest: bytes) -> bool:
         return digest in self._sizes
 
     def __len__(self) -> int:
-        return len(self._sizes)
+        return self._count
 
     def used(self, digest: bytes, size_bytes: int, user: str) -> None:
         """A chunk was read or written."""
         if user == NOBODY and digest in self._sizes and digest not in self._idle:
             return
         self._unlist(digest)
-        self.size_bytes += size_bytes - self._sizes.get(digest, 0)
-        self._sizes[digest] = size_bytes
+        sizes = self._sizes.part(digest)
+        self._count += digest not in sizes
+        self.size_bytes += size_bytes - sizes.get(digest, 0)
+        sizes[digest] = size_bytes
         if user == NOBODY:
-            self._idle[digest] = user
+            self._idle.append(digest, user)
             return
-        self._in_play[digest] = user
+        self._in_play.append(digest, user)
         self._in_play_bytes += size_bytes
         while self._in_play_bytes > self._in_play_limit_bytes:
-            oldest, its_user = next(iter(self._in_play.items()))
+            oldest, its_user = self._in_play.first()
             self._unlist(oldest)
-            self._needed[oldest] = its_user
+            self._needed.append(oldest, its_user)
 
     def forget(self, digest: bytes) -> None:
-        self._unlist(digest)
-        self.size_bytes -= self._sizes.pop(digest, 0)
+        if digest in self._sizes:
+            self._unlist(digest)
+            self.size_bytes -= self._sizes.part(digest).pop(digest)
+            self._count -= 1
 
     def make_room(self, size_bytes: int, budget_bytes: int) -> list[bytes]:
         """Forget as few chunks as it takes for so many more bytes to fit, and return them."""
         victims = []
-        while self._sizes and (
-            self.size_bytes + size_bytes > budget_bytes or len(self._sizes) >= MAX_ENTRIES
+        while self._count and (
+            self.size_bytes + size_bytes > budget_bytes or self._count >= MAX_ENTRIES
         ):
             victims.append(self._victim())
             self.forget(victims[-1])
@@ -77,28 +80,26 @@ class Ledger:
             is_needed: of a chunk's hash and its last user.
         """
         self._in_play_limit_bytes = in_play_bytes
-        for digest, user in _where(self._idle.items(), is_needed, True):
-            del self._idle[digest]
-            self._needed[digest] = user
-            self._needed.move_to_end(digest, last=False)  # its turn in this epoch is yet to come
-        for row in (self._needed, self._in_play):
-            for digest, user in _where(row.items(), is_needed, False):
-                self._unlist(digest)
-                self._idle[digest] = user
+        for page in self._idle.pages():
+            needed = [entry for entry in page if is_needed(*entry)]
+            for digest, _ in needed:
+                self._idle.remove(digest)
+            self._needed.prepend(needed)  # their turn in this epoch is yet to come
+        for page in chain(self._needed.pages(), self._in_play.pages()):
+            for digest, user in page:
+                if not is_needed(digest, user):
+                    self._unlist(digest)
+                    self._idle.append(digest, user)
 
     def _victim(self) -> bytes:
         if self._needed and not self._idle:
-            return next(reversed(self._needed))
-        return next(iter(self._idle or self._in_play))
+            return self._needed.last()[0]
+        return (self._idle or self._in_play).first()[0]
 
     def _unlist(self, digest: bytes) -> None:
-        self._idle.pop(digest, None)
-        self._needed.pop(digest, None)
-        if self._in_play.pop(digest, None) is not None:
-            self._in_play_bytes -= self._sizes[digest]
-
-
-def _where(
-    entries: Iterable[tuple[bytes, str]], is_needed: Callable[[bytes, str], bool], answer: bool
-) -> list[tuple[bytes, str]]:
-    return [entry for entry in entries if is_needed(*entry) is answer]
+        if (size_bytes := self._sizes.part(digest).get(digest)) is None:
+            return
+        if self._in_play.remove(digest):
+            self._in_play_bytes -= size_bytes
+        elif not self._idle.remove(digest):
+            self._needed.remove(digest)

@@ -1,17 +1,19 @@
 """The cache on disk, what it drops first, and the one that processes outside of jobs share."""
 
 import errno
+import gc
 import multiprocessing
 import os
 import pickle
 import random
 import shutil
+from collections import OrderedDict
 from pathlib import Path
 
 import pytest
 
 from distroml.errors import ConfigError
-from distroml.runtime.datasets import disk_cache
+from distroml.runtime.datasets import by_hash, disk_cache
 from distroml.runtime.datasets.disk_cache import DiskCache
 from distroml.runtime.datasets.eviction import NOBODY, Ledger
 from distroml.runtime.datasets.index import hash_of
@@ -57,6 +59,47 @@ def test_chunks_go_in_the_order_unneeded_needed_last_in_play():
     ledger.used(b"1", 1, NOBODY)
     assert ledger.make_room(1, 1) == [b"old", b"preview", b"2", b"1", b"ahead", b"3", b"4"]
     assert ledger.size_bytes == 0
+
+
+def test_a_row_of_many_pages_keeps_its_order(monkeypatch):
+    monkeypatch.setattr(by_hash, "PAGE_ENTRIES", 8)
+    row, model, rng = by_hash.Row(), OrderedDict(), random.Random(1)
+    for turn in range(2000):
+        entries = [(bytes([one]), str(turn)) for one in rng.sample(range(100), 3)]
+        for digest, _ in entries:
+            assert row.remove(digest) == (model.pop(digest, None) is not None)
+        if rng.random() < 0.3:
+            row.prepend(entries)
+            model = OrderedDict([*reversed(entries), *model.items()])
+        else:
+            row.append(*entries[0])
+            model.update(entries[:1])
+        expected = list(model.items())
+        assert [entry for page in row.pages() for entry in page] == expected
+        assert (row.first(), row.last()) == (expected[0], expected[-1])
+
+
+def test_a_ledger_has_no_large_container():
+    """Python grows and frees one in a single call, while the node's event loop stands still."""
+    ledger = Ledger()
+    for number in range(10_000):
+        ledger.used(hash_of(b"%d" % number), 1, NOBODY)
+    ledger.reconsider(lambda digest, _: digest[0] < 128, 0)
+    parts = [ledger]
+    for part in parts:
+        parts += [one for one in gc.get_referents(part) if not isinstance(one, type | bytes | int)]
+    assert len(ledger) == 10_000
+    assert max(len(one) for one in parts if isinstance(one, dict | list)) <= by_hash.PAGE_ENTRIES
+
+
+def test_a_restart_drops_the_least_recently_used(tmp_path):
+    filled(DiskCache(tmp_path, 10_000))
+    for used_at, chunk in enumerate(CHUNKS):
+        name = hash_of(chunk).hex()
+        os.utime(tmp_path / name[:2] / name[2:], (used_at, used_at))
+    cache = DiskCache(tmp_path, 500)
+    cache.count()
+    assert [chunk for chunk in CHUNKS if hash_of(chunk) in cache] == CHUNKS[-5:]
 
 
 def test_a_restart_counts_what_is_there_and_keeps_to_the_new_budget(tmp_path):

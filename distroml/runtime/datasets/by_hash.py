@@ -1,0 +1,97 @@
+"""Maps of up to a million hashes, in parts so small that nothing they do keeps other threads waiting. Pure.
+
+A dict grows, is freed and is searched for garbage in one call, during which no other thread runs. For a million entries that
+takes longer than an election waits for a node's event loop. The collector passes over plain dicts of bytes, numbers and text.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from typing import Generic, TypeVar
+
+PARTS = 256
+PAGE_ENTRIES = 1024
+
+_V = TypeVar("_V", int, None)
+Entry = tuple[bytes, str]
+
+
+class ByHash(Generic[_V]):
+    """A map without an order."""
+
+    def __init__(self) -> None:
+        self._parts: list[dict[bytes, _V]] = [{} for _ in range(PARTS)]
+
+    def part(self, digest: bytes) -> dict[bytes, _V]:
+        """The dict in which a hash belongs."""
+        return self._parts[hash(digest) % PARTS]
+
+    def __contains__(self, digest: bytes) -> bool:
+        return digest in self.part(digest)
+
+    def clear(self) -> None:
+        for part in self._parts:
+            part.clear()
+
+
+class Row:
+    """Hashes in an order, each with a text."""
+
+    def __init__(self) -> None:
+        self._pages: OrderedDict[int, dict[bytes, str]] = OrderedDict()
+        """By their numbers; none is empty."""
+        self._page_of = ByHash[int]()
+        self._pages_made = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._pages)
+
+    def __contains__(self, digest: bytes) -> bool:
+        return digest in self._page_of
+
+    def first(self) -> Entry:
+        return next(iter(next(iter(self._pages.values())).items()))
+
+    def last(self) -> Entry:
+        return next(reversed(next(reversed(self._pages.values())).items()))
+
+    def pages(self) -> Iterator[list[Entry]]:
+        """All entries in their order, some at a time. Those that were given may be removed meanwhile."""
+        return (list(self._pages[number].items()) for number in list(self._pages))
+
+    def append(self, digest: bytes, text: str) -> None:
+        """Add a hash that is not in the row."""
+        number = next(reversed(self._pages), None)
+        if number is None or len(self._pages[number]) >= PAGE_ENTRIES:
+            number = self._new_page()
+        self._put(number, digest, text)
+
+    def prepend(self, entries: Sequence[Entry]) -> None:
+        """Put at most a page of new hashes at the front, one after the other: the last of them comes first."""
+        if entries:
+            number = self._new_page()
+            self._pages.move_to_end(number, last=False)
+            for digest, text in reversed(entries):
+                self._put(number, digest, text)
+
+    def remove(self, digest: bytes) -> bool:
+        """False if it is not in the row."""
+        if (number := self._page_of.part(digest).pop(digest, None)) is None:
+            return False
+        page = self._pages[number]
+        del page[digest]
+        if not page:
+            del self._pages[number]
+        elif len(page) == PAGE_ENTRIES // 8:  # a dict keeps the room of what was removed
+            self._pages[number] = dict(page.items())
+        return True
+
+    def _new_page(self) -> int:
+        self._pages_made += 1
+        self._pages[self._pages_made] = {}
+        return self._pages_made
+
+    def _put(self, number: int, digest: bytes, text: str) -> None:
+        self._pages[number][digest] = text
+        self._page_of.part(digest)[digest] = number
