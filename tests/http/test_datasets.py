@@ -98,6 +98,25 @@ class TestTasks:
         )
         assert (own.json["kind"], own.json["name"]) == ("prepare", "clean")
 
+    @pytest.mark.parametrize(
+        ("kind", "wish"), [("verify", {}), ("prepare", {"as": "clean", "transform": "a:b"})]
+    )
+    async def test_a_retry_has_its_first_outcome_when_the_source_is_gone(
+        self, api: Api, node: MemoryNode, kind: str, wish: dict[str, Any]
+    ) -> None:
+        register(node.apply)
+        own, other = (headers_of(node, Role.ADMIN) for _ in range(2))
+        path, own = f"/api/datasets/wiki/{kind}", own | KEY
+        job_id = (await post(api, path, wish, **own)).json["job_id"]
+        await api.call("DELETE", f"/api/jobs/{job_id}", headers=other)
+        assert (await api.call("DELETE", "/api/datasets/wiki", headers=other)).status == 204
+
+        again = await post(api, path, wish, **own)
+        assert (again.status, again.json.get("job_id")) == (202, job_id)
+        assert again.headers["Idempotent-Replayed"] == "true"
+        assert (await post(api, path, wish | {"workers": 2}, **own)).status == 404
+        assert (await post(api, path, wish, **other, **KEY)).status == 404
+
     async def test_code_of_a_preparation_is_secured_first(
         self, api: Api, node: MemoryNode, world: BlobWorld
     ) -> None:

@@ -80,14 +80,24 @@ class ScopedServices:
         caller = self._caller
         if isinstance(command, Requested) and command.by is None:
             command = replace(command, by=caller.actor(self._address))
-        # No key has a space, so no caller can spell another's.
-        prefix = f"{caller.subject} " if caller.subject else ""
+        prefix = self._key_prefix
         if isinstance(command, Write) and command.key is not None:
             command = replace(command, key=prefix + command.key)
         if self._absent_job is not None:
             return _without_job(self._node.state(), command, self._absent_job)
         outcome = await self._node.propose(command, timeout_s)
         return replace(outcome, detail=outcome.detail.replace(f"'{prefix}", "'", 1))
+
+    def first_outcome(self, key: str | None, request_sha256: str) -> Outcome | None:
+        """What came of the same request of this caller with this idempotency key, as far as this node knows."""
+        if key is None:
+            return None
+        return _first_outcome(self._node.state(), self._key_prefix + key, request_sha256)
+
+    @property
+    def _key_prefix(self) -> str:
+        # No key has a space, so no caller can spell another's.
+        return f"{self._caller.subject} " if self._caller.subject else ""
 
     def _with_own_workers(self, node: ObservedNode) -> ObservedNode:
         if not node.report.workers:
@@ -100,11 +110,18 @@ class ScopedServices:
 
 def _without_job(state: ClusterState, command: AnyCommand, job_id: str) -> Outcome:
     """The outcome of a write to a job that is not there. It may be the retry of the write that removed it."""
-    if isinstance(command, Write):
-        first = state.keys.get(command.key or "")
-        if first is not None and first.request_sha256 == command.request_sha256:
-            return replace(first.outcome, replayed=True)
+    if isinstance(command, Write) and (
+        first := _first_outcome(state, command.key or "", command.request_sha256)
+    ):
+        return first
     return Outcome(state.index, NotFound.slug, f"There is no job '{job_id}'.")
+
+
+def _first_outcome(state: ClusterState, key: str, request_sha256: str) -> Outcome | None:
+    first = state.keys.get(key)
+    if first is None or first.request_sha256 != request_sha256:
+        return None
+    return replace(first.outcome, replayed=True)
 
 
 class _ScopedState(ClusterState, frozen=True, kw_only=True):

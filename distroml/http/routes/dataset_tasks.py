@@ -14,7 +14,7 @@ from distroml.accounts import Role
 from distroml.commands import Outcome
 from distroml.commands.datasets import StartDatasetTask
 from distroml.dataset_tasks import Order, Preparation, preparing, spec_of, verification
-from distroml.datasets import DatasetVersion, Parsing, name_problem
+from distroml.datasets import Parsing, name_problem
 from distroml.errors import (
     CodeMissing,
     InvalidSpec,
@@ -116,7 +116,9 @@ async def register(call: Call, query: Query) -> web.StreamResponse:
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
     """Begin to compare every byte of a version's files with its index."""
     wish = await body_as(call, Verification)
-    return await _started(call, verification(await _source(call)), wish)
+    if (answer := await _answered_before(call, wish)) is not None:
+        return answer
+    return await _started(call, verification(named_version(call, Role.SUBMIT)), wish)
 
 
 async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
@@ -124,7 +126,9 @@ async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
     wish = await body_as(call, PrepareRequest)
     name = _checked_name(wish.name, "as")
     to = None if wish.to is None else data_url(parse_data_url(wish.to, "to"))
-    order = preparing(await _source(call), name, wish.preparation, to)
+    if (answer := await _answered_before(call, wish)) is not None:
+        return answer
+    order = preparing(named_version(call, Role.SUBMIT), name, wish.preparation, to)
     check_place(call.caller, call.services.state(), order.project, order.url, "to")
     return await _started(call, order, wish)
 
@@ -146,10 +150,12 @@ def _checked_name(name: str, where: str) -> str:
     return name
 
 
-async def _source(call: Call) -> DatasetVersion:
-    # A name alone means the newest version, which may have been committed at another node a moment ago.
+async def _answered_before(call: Call, wish: Verification | PrepareRequest) -> web.Response | None:
+    """Catch up with the log, and answer a retry: its source may be gone by now, or its name may mean another."""
+    # The first attempt, and the newest version of a name, may have been committed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
-    return named_version(call, Role.SUBMIT)
+    first = call.scope.first_outcome(**write_fields(call, wish))
+    return None if first is None else _task_response(call, first)
 
 
 async def _started(
