@@ -217,6 +217,18 @@ def test_a_row_of_totals_is_pointed_out() -> None:
     )
 
 
+@pytest.mark.parametrize("units", ["-,-,-", "unit, - ,", "-,,-"])
+def test_a_row_of_units_is_pointed_out(units: str) -> None:
+    found = read({"a.csv": f"name,share,count\n{units}\nAda,0.5,2\n"})
+    assert "line 2: the first row looks like units" in found.warnings
+    assert len(found.samples) == 2
+
+
+@pytest.mark.parametrize("table", ["a,b\n-,1\n2,3\n", "a,b\n-,x\ny,z\n", "a,b\n1,2\n-,-\n"])
+def test_other_dashes_are_values_that_are_missing(table: str) -> None:
+    assert "units" not in read({"a.csv": table}).warnings
+
+
 _PIECES = [
     *',,;;\t""\n\n\r .-e\0\x1a\ufeff',
     "1",

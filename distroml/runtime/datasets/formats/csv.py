@@ -151,6 +151,8 @@ class _Scan:
         self._needed = filled(layout.header) or self._width
         """A row may lack the cells below empty ones at the header's end."""
         self._swallowed = 0
+        self._first: tuple[int, list[str]] | None = None
+        """Line and cells of the first sample."""
         self._last = (0, "")
         """Line and first cell of the last sample so far."""
 
@@ -187,6 +189,7 @@ class _Scan:
         for column, values in zip(self._columns, zip(*rows, strict=False), strict=False):
             column.see(values, numbers)
         if rows:
+            self._first = self._first or (numbers[0], rows[0])
             self._last = (numbers[-1], rows[-1][0])
         if end:
             cutter.cut(end, sizes)
@@ -250,6 +253,11 @@ class _Scan:
                 f"{cutter.name}: the table begins in line {layout.titles + 1}, and what is above is passed over as its "
                 "title. If that is wrong, give --header-line or --delimiter."
             )
+        if self._first and _are_units(self._first[1], columns):
+            scanned.warnings.append(
+                f"{cutter.name}, line {self._first[0]}: the first row looks like units, with dashes and no number, and "
+                "is a sample like the others. Remove it if it is none."
+            )
         if _TOTAL.fullmatch(self._last[1].strip()):
             scanned.warnings.append(
                 f"{cutter.name}, line {self._last[0]}: the last row looks like a total, and is a sample like the "
@@ -257,6 +265,16 @@ class _Scan:
             )
         scanned.warnings += [f"{cutter.name}, {told}" for one in columns for told in one.warnings]
         return scanned
+
+
+def _are_units(cells: list[str], columns: list[csv_values.Column]) -> bool:
+    """Units in words make text of their columns, which is warned of. Dashes pass for numbers that are missing."""
+    in_numbers = {
+        cell.strip()
+        for cell, column in zip(cells, columns, strict=False)
+        if {"int64", "float64"} & set(column.types.values())
+    }
+    return "-" in in_numbers and in_numbers <= csv_values.MISSING
 
 
 FORMAT: Final = Csv()
