@@ -21,6 +21,7 @@ BATCH_CHARACTERS = 2**20
 """Of text that is tokenized at a time, on all processors."""
 END_TOKENS: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
 
+_PLAIN: Final = frozenset({str, int, float, bool, type(None)})
 _Sized = TypeVar("_Sized", str, bytes)
 
 
@@ -52,15 +53,16 @@ class LinePacker:
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
 
     def taken(self, sample: Sample) -> bytes:
+        try:
+            line = self._encoder.encode(sample) + b"\n"
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Unfit(f"cannot be written as JSON: {error}") from None
         for name, value in sample.items():
-            if isinstance(value, bytes | bytearray | memoryview):
+            if _has_bytes(value):
                 raise Unfit(
                     f"has bytes in {name!r}, which JSON cannot hold. Have the transform decode them, or leave them out"
                 )
-        try:
-            return self._encoder.encode(sample) + b"\n"
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise Unfit(f"cannot be written as JSON: {error}") from None
+        return line
 
     def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
         return (b"".join(lines) for lines in _batches(taken, self._file_bytes))
@@ -135,6 +137,19 @@ def _batches(items: Iterable[_Sized], size: int) -> Iterator[list[_Sized]]:
             batch, filled = [], 0
     if batch:
         yield batch
+
+
+def _has_bytes(value: Any) -> bool:
+    """At any depth. The encoder would write them as base64, and they would be read as text."""
+    waiting = [value]
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, bytes | bytearray | memoryview):
+            return True
+        inner = value.values() if isinstance(value, dict) else value
+        if isinstance(value, dict | list | tuple) and not _PLAIN.issuperset(map(type, inner)):
+            waiting += inner
+    return False
 
 
 def _plain(value: Any) -> Any:

@@ -98,6 +98,10 @@ def gives_bytes(sample: dict[str, Any]) -> Any:
     return {"raw": b"x"}
 
 
+def gives_bytes_within(sample: dict[str, Any]) -> Any:
+    return {"clips": [None, {"path": "a.wav", "bytes": b"x"}]}
+
+
 def drops_all(sample: dict[str, Any]) -> None:
     return None
 
@@ -185,6 +189,7 @@ def test_a_compressed_file_becomes_plain(work: Work) -> None:
         ({"transform": named(raises)}, r"#23 \(001.jsonl, sample 3\) .* raise ZeroDivisionError"),
         ({"transform": named(gives_text)}, "became str in the transform"),
         ({"transform": named(gives_bytes)}, "has bytes in 'raw'"),
+        ({"transform": named(gives_bytes_within)}, "has bytes in 'clips'"),
         ({"transform": named(drops_all)}, "No sample is left. The transform dropped 120 of 120"),
         ({"transform": "nowhere:f"}, "cannot be loaded: ModuleNotFoundError"),
         ({"transform": "os:sep"}, "is not a function"),
