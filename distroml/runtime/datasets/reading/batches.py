@@ -28,7 +28,7 @@ class Batches:
         rank: int | None,
         world_size: int | None,
         start: int,
-        epochs: int,
+        epochs: range,
         seed: int,
         collate: Collate,
         workers: int,
@@ -37,8 +37,9 @@ class Batches:
         self._collate, self._workers = collate, workers
         self.rank = int(os.environ.get("RANK", 0)) if rank is None else rank
         self.world_size = int(os.environ.get("WORLD_SIZE", 1)) if world_size is None else world_size
-        self._check(start=start, epochs=epochs, workers=workers)
-        self.steps = range(start, epochs * schedule.batches_per_epoch)
+        self._check(start=start, epochs=epochs.stop, epoch=epochs.start, workers=workers)
+        start = max(start, epochs.start * schedule.batches_per_epoch)
+        self.steps = range(start, epochs.stop * schedule.batches_per_epoch)
         self.step = start - 1
         """Of the batch that was given last. To go on after it, pass ``start=step + 1``."""
         self._knows_weight = False

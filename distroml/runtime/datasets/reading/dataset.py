@@ -79,7 +79,7 @@ class Dataset:
         return changed
 
     def set_epoch(self, epoch: int) -> None:
-        """The epoch that transforms see when samples are read by index."""
+        """The epoch that ``batches`` gives without ``epochs``, and that transforms see when samples are read by index."""
         self._epoch = epoch
 
     def batches(
@@ -89,7 +89,7 @@ class Dataset:
         rank: int | None = None,
         world_size: int | None = None,
         start: int = 0,
-        epochs: int = 1,
+        epochs: int | None = None,
         seed: int | None = None,
         drop_last: bool = False,
         collate: Collate = collating.collate,
@@ -101,7 +101,7 @@ class Dataset:
             batch_size: samples of all ranks together.
             rank: by default ``$RANK``, and ``world_size`` ``$WORLD_SIZE``.
             start: steps that are done, those of earlier epochs included. Nothing before them is read.
-            epochs: passes over the dataset, from step 0.
+            epochs: passes over the dataset, from step 0. By default only the epoch of ``set_epoch`` is read.
             seed: by default the dataset's.
             workers: processes that decode and transform; 0: this one does.
         """
@@ -111,7 +111,7 @@ class Dataset:
             rank=rank,
             world_size=world_size,
             start=start,
-            epochs=epochs,
+            epochs=range(self._epoch, self._epoch + 1) if epochs is None else range(epochs),
             seed=self.seed if seed is None else seed,
             collate=collate,
             workers=workers,

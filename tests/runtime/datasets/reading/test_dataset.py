@@ -145,6 +145,16 @@ def test_a_transform_gives_the_same_on_any_rank_in_any_process_and_by_index(memb
     assert dataset[7]["drawn"] == drawn[5, 1, 7]
 
 
+def test_a_loop_that_sets_the_epoch_gets_the_batches_of_that_epoch(member):
+    dataset = Dataset([member(samples=64)], transform=noisy)
+    whole = list(dataset.batches(16, epochs=3, collate=list))
+    for epoch in range(3):
+        dataset.set_epoch(epoch)
+        assert list(dataset.batches(16, collate=list)) == whole[4 * epoch : 4 * epoch + 4]
+    assert list(dataset.batches(16, start=9, collate=list)) == whole[9:]
+    assert list(dataset.batches(16, epochs=3, collate=list)) == whole
+
+
 def test_a_transform_leaves_the_generators_of_the_loop_alone(member):
     def drawn(dataset):
         random.seed(1), np.random.seed(1), torch.manual_seed(1)
