@@ -60,13 +60,10 @@ def dataset(
         return Dataset(patiently(_of_job), transform=transform, seed=seed)
     weights = _weights(reference)
     _check_options([_is_place(one) for one in weights], how, url, project)
-    members = [
-        replace(
-            _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project),
-            weight=weight,
-        )
-        for one, weight in weights.items()
-    ]
+    members = []
+    for one, weight in weights.items():
+        member = _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project)
+        members.append(replace(member, weight=weight))
     return Dataset(members, transform=transform, seed=seed)
 
 
@@ -172,6 +169,8 @@ def _on_the_spot(place: Place, how: Parsing) -> Member:
         first = index.summary.findings[0]
         warnings.warn(
             f"{counted(skipped, 'broken sample')} of {where} left out; the first: {first.file}, line {first.line}: {first.reason}",
-            stacklevel=4,
+            stacklevel=3,
         )
+    for told in index.summary.warnings:
+        warnings.warn(f"{where}: {told}", stacklevel=3)
     return Member(where, index, own_supply(where))

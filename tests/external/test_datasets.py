@@ -61,3 +61,10 @@ def test_groups_have_all_files_and_enough_samples(samples: list[int], shard_size
     assert all(sum(samples[group.start : group.stop]) >= least for group in groups)
     assert all(sum(samples[group.start : group.stop - 1]) < shard_size for group in groups[:-1])
     assert len(groups_of(samples, None)) == len(samples)
+
+
+def test_what_registering_would_warn_of_is_told_on_the_spot(tmp_path: Path) -> None:
+    (tmp_path / "old.csv").write_bytes("town,size\nMálaga,5\n".encode("latin-1"))
+    with pytest.warns(UserWarning, match="old.csv is not UTF-8") as told:
+        assert distroml.dataset("./old.csv")[0]["town"] == "Málaga"
+    assert told[0].filename == __file__
