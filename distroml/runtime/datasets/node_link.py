@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import os
 import socket
-import time
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -42,9 +41,6 @@ if TYPE_CHECKING:
 
 ANSWER_S = 900
 """Longer than the node takes to give up on a store."""
-PATIENCE_S = 120.0
-"""How long a node that restarts is waited for, where the caller has no loop of its own."""
-PAUSE_S = 0.1
 KEPT_CONNECTIONS = 64
 
 _KINDS = {kind.slug: kind for kind in all_kinds()}
@@ -73,16 +69,16 @@ class NodeLink:
         return cls(address_of(plan))
 
     def pinned(self) -> tuple[PinnedDataset, ...]:
-        told = self._patiently(wire.Pinned())
+        told = self.ask(wire.Pinned())[1]
         return msgspec.msgpack.decode(told, type=tuple[PinnedDataset, ...])
 
     def resolve(self, reference: str) -> DatasetVersion:
         """In the job's project; without a version, the newest one from before the job was submitted."""
-        told = self._patiently(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))
+        told = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
         return msgspec.msgpack.decode(told, type=DatasetVersion)
 
     def index(self, version: DatasetVersion) -> Index:
-        return decode(self._patiently(wire.IndexOf(version.reference)))
+        return decode(self.ask(wire.IndexOf(version.reference))[1])
 
     def supply(self, version: DatasetVersion) -> Supply:
         """Buckets through the node; a directory is read by this process, as its own user."""
@@ -126,14 +122,6 @@ class NodeLink:
         with contextlib.suppress(KeyError, IndexError, ConnectionError):
             return _exchange(_idle[self.address.path].pop(), asked, data)
         return _exchange(socket.socket(socket.AF_UNIX), asked, data, self.address.path)
-
-    def _patiently(self, question: Question) -> bytes:
-        ends_s = time.monotonic() + PATIENCE_S
-        while time.monotonic() < ends_s:
-            with contextlib.suppress(DataAway):
-                return self.ask(question)[1]
-            time.sleep(PAUSE_S)
-        return self.ask(question)[1]
 
 
 @dataclass(frozen=True)

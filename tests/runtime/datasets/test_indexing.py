@@ -24,6 +24,7 @@ from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import decode_part, encode_part
 from distroml.runtime.datasets.indexing.planning import Plan, plan
 from distroml.runtime.datasets.indexing.scanning import scan
+from distroml.runtime.datasets.stores import retrying
 from distroml.runtime.datasets.stores.interface import Range
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.runtime.datasets.indexed import index_of
@@ -50,7 +51,7 @@ class Watched(LocalStore):
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "BLOCK_BYTES", 2**16)
-    monkeypatch.setattr(streams, "FIRST_PAUSE_S", 0.0001)
+    monkeypatch.setattr(retrying, "FIRST_PAUSE_S", 0.0001)
 
 
 @pytest.mark.usefixtures("small_blocks")

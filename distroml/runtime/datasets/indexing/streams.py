@@ -7,16 +7,15 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import CancelledError, Executor, Future
+from concurrent.futures import Executor, Future
 from typing import Any, Final, TypeVar
 
 from distroml.errors import DataAway, DatasetChanged
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
+from distroml.runtime.datasets.stores.retrying import retried
 
 AWAY_LIMIT_S = 15 * 60.0
 """How long one request is tried again."""
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 10.0
 BLOCK_BYTES = 2**22
 BLOCKS_AHEAD = 3
 
@@ -29,22 +28,20 @@ def once_back(ask: Callable[[], T], given_up: threading.Event | None = None) -> 
     """The answer of a store, which is asked again while it is away.
 
     Raises:
-        DataAway: after ``AWAY_LIMIT_S``.
-        CancelledError: ``given_up`` is set.
+        DataAway: after ``AWAY_LIMIT_S``, or ``given_up`` is set.
     """
-    given_up = given_up or threading.Event()
-    deadline, pause_s = time.monotonic() + AWAY_LIMIT_S, FIRST_PAUSE_S
-    while not given_up.is_set():
-        try:
-            return ask()
-        except DataAway as error:
-            if time.monotonic() >= deadline:
-                raise DataAway(f"{error.detail} It was tried for {AWAY_LIMIT_S:.0f} s.") from None
-            if pause_s == FIRST_PAUSE_S:
-                _log.warning("Waiting for the store: %s", error.detail)
-        given_up.wait(pause_s)
-        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-    raise CancelledError
+    ended = given_up or threading.Event()
+    began_s, is_said = time.monotonic(), False
+
+    def note(problem: str) -> None:
+        nonlocal is_said
+        if (tried_s := time.monotonic() - began_s) >= AWAY_LIMIT_S:
+            raise DataAway(f"{problem} It was tried for {tried_s:.0f} s.") from None
+        if not is_said:
+            is_said = True
+            _log.warning("Waiting for the store: %s", problem)
+
+    return retried(ask, lambda: not ended.is_set(), note, ended.wait)
 
 
 def read_range(

@@ -14,6 +14,7 @@ from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.reading.member import Member
+from distroml.runtime.datasets.stores.retrying import retried
 
 THREADS = 16
 """Chunks that are fetched at a time. They end when nothing is left to fetch."""
@@ -140,7 +141,7 @@ class DecodedChunks:
     def _fill(self, entry: _Entry) -> None:
         load, note = partial(self._load, entry.key), partial(self._problems.__setitem__, entry)
         try:
-            entry.rows = waits.retried(load, lambda: not entry.is_dropped, note)
+            entry.rows = retried(load, lambda: not entry.is_dropped, note)
         except Exception as error:
             entry.error = error
         finally:

@@ -6,7 +6,6 @@ The worker reports such a wait, so that it is shown and not taken for a hang.
 from __future__ import annotations
 
 import logging
-import random
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,10 +16,10 @@ from typing import TypeVar
 
 from distroml.errors import DataAway
 from distroml.runtime.control.data_waits import tell_worker
+from distroml.runtime.datasets.stores.retrying import retried
 
 AWAY_LIMIT_S = 3600.0
 """How long a reader waits for one thing."""
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
 LOOK_S = 0.1
 """How often a reader that waits looks whether it should go on waiting."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
@@ -30,7 +29,6 @@ Check = Callable[[], None]
 
 _T = TypeVar("_T")
 _log = logging.getLogger("distroml.dataset")
-_jitter = random.SystemRandom()  # the global generator is seeded, and belongs to the user's code
 _check: ContextVar[Check | None] = ContextVar("check", default=None)
 
 
@@ -81,21 +79,6 @@ def wait_until(
                 _log.warning("Waiting for %s", told)
     finally:
         tell_worker(began_s, is_over=True)
-
-
-def retried(
-    call: Callable[[], _T], is_wanted: Callable[[], bool], note: Callable[[str], None]
-) -> _T:
-    """Call it until the store is not away, or the result no longer wanted. ``note`` is told of each failure."""
-    pause_s = FIRST_PAUSE_S
-    while is_wanted():
-        try:
-            return call()
-        except DataAway as away:
-            note(away.detail)
-        time.sleep(pause_s * _jitter.uniform(0.5, 1.0))
-        pause_s = min(MAX_PAUSE_S, 2 * pause_s)
-    raise DataAway("The dataset was closed while it was being read.")
 
 
 def patiently(call: Callable[[], _T], check: Check | None = None, what: str = "a dataset") -> _T:

@@ -1,0 +1,40 @@
+"""Asking again while a store, or the node in front of it, is away."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from distroml.errors import DataAway
+
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
+
+_T = TypeVar("_T")
+_jitter = random.SystemRandom()  # the global generator is seeded, and belongs to the user's code
+
+
+def retried(
+    call: Callable[[], _T],
+    is_wanted: Callable[[], bool],
+    note: Callable[[str], None],
+    sleep: Callable[[float], object] = time.sleep,
+) -> _T:
+    """Call it until the store is not away. The caller sets the limit, by ``is_wanted`` or by what ``note`` raises.
+
+    Args:
+        note: is told of each failure.
+
+    Raises:
+        DataAway: the result is no longer wanted.
+    """
+    pause_s = FIRST_PAUSE_S
+    while is_wanted():
+        try:
+            return call()
+        except DataAway as away:
+            note(away.detail)
+        sleep(pause_s * _jitter.uniform(0.5, 1.0))
+        pause_s = min(MAX_PAUSE_S, 2 * pause_s)
+    raise DataAway("The dataset was closed while it was being read.")
