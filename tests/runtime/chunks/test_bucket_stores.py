@@ -1,5 +1,6 @@
 """Buckets as stores of datasets: S3 behind a proxy that fails, the others as far as fsspec can stand in for them."""
 
+import logging
 import secrets
 import socket
 import threading
@@ -9,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset
+from distroml.runtime.checkpoint.stores.fsspec_store import connected
 from distroml.runtime.checkpoint.stores.s3_client import Place
 from distroml.runtime.datasets.stores import connections, s3, s3_signing
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -70,6 +72,37 @@ def test_errors_of_fsspec_are_told_apart(error, kind):
 
     with pytest.raises(kind, match="Cannot list gs://bucket/x"):
         list(FsspecDataStore(StoreUrl("gs", BUCKET, "x"), connect).list())
+
+
+def test_one_file_is_found_where_a_listing_of_it_has_no_details(monkeypatch):
+    """As with adlfs."""
+    files, key = fsspec.filesystem("memory", skip_instance_cache=True), secrets.token_hex(8)
+    files.pipe_file(f"{BUCKET}/{key}", b"a,b")
+    monkeypatch.setattr(files, "find", lambda path, detail: [path])
+    assert dict(FsspecDataStore(StoreUrl("az", BUCKET, key), lambda: files).list()) == {key: 3}
+
+
+def test_a_bucket_that_is_not_found_is_not_waited_for(monkeypatch):
+    """gcsfs raises where others list nothing."""
+
+    def find(path, detail):
+        raise FileNotFoundError(path)
+
+    files = fsspec.filesystem("memory", skip_instance_cache=True)
+    monkeypatch.setattr(files, "find", find)
+    with pytest.raises(InvalidDataset, match="there is no 'misspelt'"):
+        list(FsspecDataStore(StoreUrl("gs", "misspelt", "x"), lambda: files).list())
+
+
+def test_the_requests_to_azure_do_not_fill_the_log(monkeypatch, caplog):
+    monkeypatch.setattr(fsspec, "filesystem", lambda *_, **__: None)
+    caplog.set_level(logging.NOTSET, "azure")
+    caplog.set_level(logging.INFO)
+    connected(StoreUrl("az", BUCKET))
+    policy = logging.getLogger("azure.core.pipeline.policies.http_logging_policy")
+    policy.info("Request URL")
+    policy.warning("Trouble")
+    assert caplog.messages == ["Trouble"]
 
 
 def test_a_listing_goes_through_all_pages(proxy, monkeypatch):

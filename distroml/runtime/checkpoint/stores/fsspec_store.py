@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -219,6 +220,8 @@ def connected(url: StoreUrl) -> Any:
     protocol, extra, options = _IMPLEMENTATIONS[url.scheme]
     if "account" in url.options:
         options = {**options, "account_name": url.options["account"]}
+    if (azure := logging.getLogger("azure")).level == logging.NOTSET:
+        azure.setLevel(logging.WARNING)  # at INFO it logs each request and each answer
     try:
         import fsspec
 

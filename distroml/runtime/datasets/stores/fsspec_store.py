@@ -55,11 +55,16 @@ class FsspecDataStore(BucketStore):
 
     def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
         with self._using("list") as files:
-            found = files.find(f"{self._bucket}/{prefix}".rstrip("/"), detail=True)
+            try:
+                found = files.find(f"{self._bucket}/{prefix}".rstrip("/"), detail=True)
+            except FileNotFoundError:  # as gcsfs tells that there is no such bucket
+                found = {}
             if not found and not files.exists(self._bucket):
                 raise InvalidDataset(
                     f"Cannot list {self.url}: there is no {self._bucket!r}, or the credentials do not show it."
                 )
+        if not isinstance(found, dict):  # adlfs gives only the name if the path is that of a file
+            return
         for path, about in found.items():
             # Implementations differ in whether a slash comes first.
             key = path.lstrip("/").removeprefix(f"{self._bucket}/")
