@@ -107,7 +107,10 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
     scheme, mark, _ = text.partition("://")
     if not mark or scheme.lower() not in _SCHEMES:
         kinds = ", ".join(f"{one}://…" for one in _SCHEMES)
-        raise InvalidSpec(f"{field} must be an absolute path, or a URL: {kinds}.", field=field)
+        advice = " Download the files to such a place first." if mark else ""
+        raise InvalidSpec(
+            f"{field} must be an absolute path, or a URL: {kinds}.{advice}", field=field
+        )
     try:
         url = parse_store(text, field)
     except InvalidSpec as error:

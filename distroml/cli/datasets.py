@@ -127,7 +127,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
                 *(f"{row[name]:,}" for name in ("files", "samples")),
                 size(row["size_bytes"]),
                 local_time(row["created_at"]),
-                row["url"],
+                text.place(row["url"]),
             )
             for row in page["datasets"]
         ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
+from urllib.parse import unquote
 
 from distroml.cli.context import local_time
 from distroml.client import Json
@@ -24,12 +25,18 @@ def headline(version: Json) -> str:
     return f"{version['reference']}: {counts}, {size(version['size_bytes'])} of {version['format']}"
 
 
+def place(url: str) -> str:
+    """A directory as people type it."""
+    path = unquote(url.removeprefix("file://"))
+    return path if url.startswith("file://") and path.isprintable() else url
+
+
 def described(version: Json) -> Iterator[str]:
     yield headline(version)
     by = f" by {version['created_by']}" if version["created_by"] else ""
     facts = {
         "Project": version["project"],
-        "Place": version["url"],
+        "Place": place(version["url"]),
         "Created": local_time(version["created_at"]) + by,
         "Digest": version["digest"],
         "Chunks": f"{version['chunks']:,}, the largest of {size(version['largest_chunk_bytes'])}",

@@ -48,7 +48,7 @@ class Settings:
         preempt: when its jobs make room: for a higher priority, for another project's fair share, or both.
         opt_out: whether a job may say 'preemptible: false'.
         min_run: seconds for which a job is not preempted after it started; 60 at first.
-        store: URL at or below which its members may keep checkpoints; repeat it for several, or say 'none'.
+        store: URL at or below which its members may keep checkpoints and register datasets; repeat it for several, or say 'none'.
         worker_memory: most memory of one worker, such as 16GiB.
         worker_cpus: most processors of one worker.
     """

@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 from distroml.cli.datasets_samples import picture
+from distroml.cli.datasets_text import place
 from distroml.client.code.preparing import TOKENIZER, packed
 from tests.cli.conftest import Cli
 
@@ -67,3 +68,15 @@ def test_only_what_a_preparation_needs_goes_along(
 
     assert sent("installed.module:f") == {TOKENIZER}
     assert sent("cleaning:f") == {TOKENIZER, *files} - {"out/part-0000-0000.bin"}
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("file:///data/mes%20donn%C3%A9es", "/data/mes données"),
+        ("file:///data/a%1B%5B2J", "file:///data/a%1B%5B2J"),
+        ("s3://bucket/a%20b?region=x", "s3://bucket/a%20b?region=x"),
+    ],
+)
+def test_a_directory_is_shown_as_it_is_typed(url: str, shown: str) -> None:
+    assert place(url) == shown

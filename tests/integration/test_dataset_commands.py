@@ -144,7 +144,7 @@ def test_a_broken_line_fails_at_once_or_is_left_out_and_a_replaced_file_is_found
     assert added.out.startswith("notes@1: 1 file, 2 samples, ")
     assert "Left out (1 broken sample):\n  a.jsonl, line 2: " in added.err
     listed = cli("dataset", "ls")
-    assert re.search(rf"notes@1 +default +jsonl +1 +2 .* file://{Path.cwd()}/notes\n", listed.out)
+    assert re.search(rf"notes@1 +default +jsonl +1 +2 .* {Path.cwd()}/notes\n", listed.out)
     assert "notes" not in listed.err
     assert "  text  string\nLeft out (1 broken sample):" in cli("dataset", "show", "notes").out
     assert "  text  one\ufffd[2J\n        two\n" in cli("dataset", "sample", "notes@1").out

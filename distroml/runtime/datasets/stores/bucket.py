@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 
+from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.interface import Listed
 from distroml.store_urls import StoreUrl, data_url
@@ -28,6 +29,9 @@ class BucketStore(ABC):
                 yield Listed(name, size_bytes)
         if is_empty and self._prefix and (size := self._size_of(self._prefix)) is not None:
             yield Listed(self._base, size)
+        elif is_empty and "*" in self._base:
+            advice = names.as_pattern(self._prefix)
+            raise InvalidDataset(f"There are no files in {self.url}. {advice}")
 
     def _key_to_read(self, name: str) -> str:
         below = self._key_of(name)

@@ -152,10 +152,10 @@ class LocalStore:
         return name
 
     def _lacks_root(self) -> str:
-        return (
-            f"There is no {self._root}{self._where}. Correct the path, or mount it there: every node that runs a job "
-            "must see its files under the same path."
+        advice = names.as_pattern(str(self._root)) or (
+            "Correct the path, or mount it there: every node that runs a job must see its files under the same path."
         )
+        return f"There is no {self._root}{self._where}. {advice}"
 
     def _failed(self, action: str, name: str, error: OSError) -> DistroMLError:
         what = f"{name!r} in {self.url}" if name else self.url

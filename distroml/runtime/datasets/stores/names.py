@@ -17,6 +17,14 @@ def is_listed(name: str) -> bool:
     return all(part and not part.startswith(".") for part in name.split("/"))
 
 
+def as_pattern(path: str) -> str:
+    """What to do if a place that does not exist looks like a pattern; else nothing."""
+    if "*" not in path:
+        return ""
+    pattern = path[path.rfind("/", 0, path.index("*")) + 1 :]
+    return f"A place is no pattern: give the folder, and --include '/{pattern}'."
+
+
 def missing(name: str, url: str, where: str = "") -> DatasetChanged:
     return DatasetChanged(
         f"{url} has no file {name!r}{where}. Put it back, or register the files again as a new version."
