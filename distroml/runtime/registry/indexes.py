@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
@@ -14,6 +13,7 @@ from distroml.lacking import advice
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.blobs.directory import MissingBlob
+from distroml.runtime.datasets.recent import Recent
 from distroml.trees import Entry, tree_of
 
 if TYPE_CHECKING:
@@ -38,9 +38,9 @@ class Indexes:
     """Methods that read raise ``FilesAway`` and ``FilesLost``; all raise ``StoreError`` where this node's disk fails."""
 
     def __init__(self, blobs: Blobs, limit_bytes: int = MAX_CACHED_BYTES) -> None:
-        self._blobs, self._disk, self._limit_bytes = blobs, blobs.disk, limit_bytes
-        self._cached: OrderedDict[str, tuple[Index, int]] = OrderedDict()
-        """With their sizes, by tree; the one that was used last is at the end."""
+        self._blobs, self._disk = blobs, blobs.disk
+        self._cached: Recent[str, Index] = Recent(limit_bytes)
+        """By tree."""
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def index(self, version: DatasetVersion) -> Index:
@@ -55,12 +55,11 @@ class Indexes:
                 f"{advice(ModuleNotFoundError(name='numpy'))}"
             )
         async with self._turns.setdefault(version.index, asyncio.Lock()):
-            cached = self._cached.pop(version.index, None)
-            if cached is None:
-                cached = await asyncio.to_thread(_decoded, await self.encoded(version))
-            self._cached[version.index] = cached
-            self._trim()
-            return cached[0]
+            if (cached := self._cached.get(version.index)) is not None:
+                return cached
+            found = await asyncio.to_thread(_decoded, await self.encoded(version))
+            self._cached.put(version.index, *found)
+            return found[0]
 
     async def encoded(self, version: DatasetVersion) -> bytes:
         """The same as ``runtime.datasets.index.decode`` reads it."""
@@ -101,11 +100,6 @@ class Indexes:
                 "same files and options makes it again."
             ) from None
         return await self._disk.run(lambda: b"".join(self._disk.blobs.chunks(entry.blob)))
-
-    def _trim(self) -> None:
-        held_bytes = sum(size_bytes for _, size_bytes in self._cached.values())
-        while held_bytes > self._limit_bytes and len(self._cached) > 1:
-            held_bytes -= self._cached.popitem(last=False)[1][1]
 
 
 def _encoded(index: Index) -> bytes:

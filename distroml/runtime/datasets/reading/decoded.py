@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +14,7 @@ from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.reading.member import Member
+from distroml.runtime.datasets.recent import Recent
 from distroml.runtime.datasets.stores.retrying import retried
 
 THREADS = 16
@@ -41,13 +42,11 @@ class DecodedChunks:
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
-        self._idle: OrderedDict[int, tuple[_Entry, int]] = OrderedDict()
-        self._idle_bytes = 0
+        self._idle = Recent[int, _Entry](IDLE_BYTES)
         self._queue: deque[_Entry] = deque()
         self._threads = 0
         self._problems: dict[_Entry, str] = {}
-        self._shared: OrderedDict[tuple[int, int], bytes] = OrderedDict()
-        self._shared_bytes = 0
+        self._shared = Recent[tuple[int, int], bytes](SHARED_BYTES)
         waits.announce_reader()
 
     def hold(self, keys: Iterable[int]) -> None:
@@ -76,11 +75,8 @@ class DecodedChunks:
                     continue
                 if entry.rows is None:
                     entry.is_dropped = True
-                    continue
-                self._idle[key] = entry, entry.rows.size_bytes
-                self._idle_bytes += self._idle[key][1]
-            while self._idle_bytes > IDLE_BYTES and len(self._idle) > 1:
-                self._idle_bytes -= self._idle.popitem(last=False)[1][1]
+                else:
+                    self._idle.put(key, entry, entry.rows.size_bytes)
 
     def close(self) -> None:
         """Fetch nothing more of what is held."""
@@ -94,10 +90,7 @@ class DecodedChunks:
         return entries
 
     def _take_up(self, key: int) -> _Entry:
-        if key in self._idle:
-            entry, size_bytes = self._idle.pop(key)
-            self._idle_bytes -= size_bytes
-        else:
+        if (entry := self._idle.pop(key)) is None:
             entry = _Entry(key)
             self._queue.append(entry)
         self._held[key] = entry
@@ -159,15 +152,12 @@ class DecodedChunks:
     def _shared_of(self, member: int, file: int) -> bytes:
         if (span := self._members[member].index.shared_span(file)) is None:
             return b""
-        if (data := self._shared.get((member, file))) is not None:
-            return data
-        data = self._members[member].supply.fetch(span)
         with self._changed:
-            if (member, file) not in self._shared:
-                self._shared[member, file] = data
-                self._shared_bytes += len(data)
-            while self._shared_bytes > SHARED_BYTES:
-                self._shared_bytes -= len(self._shared.popitem(last=False)[1])
+            data = self._shared.get((member, file))
+        if data is None:
+            data = self._members[member].supply.fetch(span)
+            with self._changed:
+                self._shared.put((member, file), data, len(data))
         return data
 
     def _place_of(self, key: int) -> tuple[int, int]:

@@ -1,0 +1,37 @@
+"""What was used last, within a limit in bytes. Pure."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+
+class Recent(Generic[_K, _V]):
+    """The newest value stays, however large it is. Not thread-safe."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes, self._size_bytes = limit_bytes, 0
+        self._kept: OrderedDict[_K, tuple[_V, int]] = OrderedDict()
+
+    def get(self, key: _K) -> _V | None:
+        if key not in self._kept:
+            return None
+        self._kept.move_to_end(key)
+        return self._kept[key][0]
+
+    def pop(self, key: _K) -> _V | None:
+        if key not in self._kept:
+            return None
+        value, size_bytes = self._kept.pop(key)
+        self._size_bytes -= size_bytes
+        return value
+
+    def put(self, key: _K, value: _V, size_bytes: int) -> None:
+        self.pop(key)
+        self._kept[key] = value, size_bytes
+        self._size_bytes += size_bytes
+        while self._size_bytes > self._limit_bytes and len(self._kept) > 1:
+            self.pop(next(iter(self._kept)))
