@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from decimal import Decimal
 
 _PREFIXES = "kmgtp"
@@ -26,3 +27,9 @@ def parse_size(text: str) -> int:
 def counted(number: int, noun: str) -> str:
     """Such as ``1 file`` or ``1,200 files``."""
     return f"{number:,} {noun}{'s'[: number != 1]}"
+
+
+def first_of(names: Sequence[str], most: int) -> str:
+    """Such as ``a, b and 1,200 more``."""
+    more = len(names) - most
+    return ", ".join(names[:most]) + (f" and {more:,} more" if more > 0 else "")

@@ -30,7 +30,7 @@ from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import decode_part
 from distroml.runtime.datasets.indexing.planning import Plan
 from distroml.store_urls import parse_data_url
-from distroml.text.quantities import counted
+from distroml.text.quantities import counted, first_of
 from distroml.trees import Entry
 
 MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
@@ -162,11 +162,13 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
         [name for lot in lots for name in lot.files.get(what, ())]
         for what in ("replaced", "missing", "new")
     )
-    beside = [f"Not in this version (new, or not chosen): {_some(new)}."] if new else []
+    beside = (
+        [f"Not in this version (new, or not chosen): {first_of(new, MAX_NAMED)}."] if new else []
+    )
     if not replaced and not missing:
         return [f"{reference}: {files} verified; nothing has changed.", *beside]
     told = [
-        f"{what}: {_some(names)}."
+        f"{what}: {first_of(names, MAX_NAMED)}."
         for what, names in (("Replaced", replaced), ("Missing", missing))
         if names
     ]
@@ -178,16 +180,11 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
 
 def _disagreement(one: Plan, other: Plan, url: str) -> str:
     names = sorted({file.name for file in set(one.files) ^ set(other.files)})
-    what = _some(names) if names else "the files that describe the others"
+    what = first_of(names, MAX_NAMED) if names else "the files that describe the others"
     return (
         f"The workers did not find the same files in {url}; they differ in {what}. All nodes must see the same "
         "files there, and nothing may write to them meanwhile."
     )
-
-
-def _some(names: Sequence[str]) -> str:
-    more = len(names) - MAX_NAMED
-    return ", ".join(names[:MAX_NAMED]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _bounded(notes: Sequence[str]) -> tuple[str, ...]:

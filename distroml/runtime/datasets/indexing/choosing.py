@@ -15,6 +15,7 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import detection
 from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.stores.interface import Listed
+from distroml.text.quantities import first_of
 
 MAX_LOOKS = 64
 """Of how many files the first bytes are fetched to tell their format."""
@@ -147,5 +148,4 @@ def twins(files: Sequence[Listed]) -> list[Listed]:
 
 def some(files: Sequence[Listed], most: int = 5) -> str:
     """The names of the first files, for a message."""
-    more = f" and {len(files) - most:,} more" if len(files) > most else ""
-    return ", ".join(file.name.encode(errors="replace").decode() for file in files[:most]) + more
+    return first_of([file.name for file in files], most).encode(errors="replace").decode()
