@@ -17,7 +17,6 @@ from distroml.client.submission import default_project
 from distroml.errors import InvalidDataset, InvalidRequest
 from distroml.external.datasets import fetched
 from distroml.runtime.data.placement import place_files
-from distroml.runtime.datasets.index import Index
 from distroml.store_urls import parse_data_url
 
 
@@ -102,7 +101,7 @@ class DatasetRegistry:
             raise InvalidRequest(f"epoch is a whole number from 0 on, not {epoch!r}.")
         with Client(self._url, token=self._token) as client:
             version, index = fetched(client, name, self._project)
-            groups = groups_of(_samples_by_file(index), version["shard_size"])
+            groups = groups_of(index.samples_by_file().tolist(), version["shard_size"])
             if world_size is None:
                 own = _of_host(client, version, len(groups), worker_rank)
             else:
@@ -122,12 +121,6 @@ def groups_of(samples: Sequence[int], shard_size: int | None) -> list[range]:
             starts.append(file + 1)
             filled = 0
     return [range(*pair) for pair in pairwise([*(starts[:-1] or [0]), len(samples)])]
-
-
-def _samples_by_file(index: Index) -> list[int]:
-    firsts = np.searchsorted(index.chunks["file"], np.arange(len(index.names) + 1))
-    counts: list[int] = np.diff(index.first_ids[firsts]).tolist()
-    return counts
 
 
 def _world_size(given: int | None) -> int | None:

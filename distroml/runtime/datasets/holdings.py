@@ -32,11 +32,10 @@ def placed(index: Index, roster: Roster) -> Mapping[str, Holding]:
     """Each file on one of the roster's hosts."""
     if not any(roster.hosts):
         return {}
-    count = len(index.names)
-    posts = place_files(count, len(roster.hosts), roster.vacant)
+    posts = place_files(len(index.names), len(roster.hosts), roster.vacant)
     ends = np.cumsum(np.bincount(posts, minlength=len(roster.hosts)))
     by_post = np.split(np.argsort(posts, kind="stable"), ends[:-1])
-    samples = np.diff(index.first_ids[np.searchsorted(index.chunks["file"], np.arange(count + 1))])
+    samples = index.samples_by_file()
     return {
         host: Holding(files, index.files["size_bytes"][files], samples[files])
         for host, files in zip(roster.hosts, by_post, strict=True)

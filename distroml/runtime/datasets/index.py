@@ -148,6 +148,10 @@ class Index:
         """The chunk of each sample."""
         return np.searchsorted(self.first_ids, ids, "right") - 1
 
+    def samples_by_file(self) -> NDArray[np.int64]:
+        firsts = np.searchsorted(self.chunks["file"], np.arange(len(self.names) + 1))
+        return np.diff(self.first_ids[firsts])
+
     def place_of(self, sample: int) -> tuple[str, int]:
         """The file of a sample, and its number there, from 0."""
         file = self.chunks["file"][int(np.searchsorted(self.first_ids, sample, "right")) - 1]
