@@ -17,17 +17,11 @@ from msgspec import Meta, Struct
 
 from distroml import levels, tracking
 from distroml.http.services import ObservedNode
+from distroml.http.views import positions
 from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
-from distroml.model import (
-    ASSIGNED,
-    WAITING,
-    WITHOUT_SLOTS,
-    Generation,
-    Job,
-    JobStatus,
-    Member,
-)
+from distroml.http.views.positions import Facts
+from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus
 from distroml.reports import Standby, StepTiming, WorkerFact
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
@@ -56,10 +50,6 @@ Pid = Annotated[
 WorkerPid = Annotated[
     int | None, Meta(description="of the process that starts a script; else the same as pid")
 ]
-
-WorkerKey = tuple[str, int, int, str]
-"""(job id, generation, rank, node)"""
-Facts = Mapping[WorkerKey, WorkerFact]
 
 
 class WorkerView(Struct, frozen=True, kw_only=True):
@@ -297,15 +287,17 @@ def job_view(
 
 def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) -> Progress:
     """With the arguments of ``job_view``."""
-    mine = _facts_of_job(job, facts)
-    step, epoch = _end(job, newest, level) if job.terminal else _position(job, mine)
+    mine = positions.facts_of_job(job, facts)
+    step, epoch = (
+        positions.at_end(job, newest, level) if job.terminal else positions.present(job, mine)
+    )
     total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
     metrics = with_result(job, newest.values)
     return {
         "step": step,
         "total_steps": total,
         "epoch": epoch,
-        "eta_s": _eta_s(job, mine, step, total, now),
+        "eta_s": positions.eta_s(job, mine, step, total, now),
         "workers": _workers(job, facts),
         "metrics": metrics,
         "not_finite": not_finite(metrics),
@@ -328,7 +320,7 @@ def not_finite(metrics: Mapping[str, float]) -> dict[str, str]:
 
 def step_of(job: Job, facts: Facts) -> int:
     """Steps that an active job has completed, as ``JobView.step``."""
-    return _position(job, _facts_of_job(job, facts))[0]
+    return positions.present(job, positions.facts_of_job(job, facts))[0]
 
 
 def pid_of(job: Job | None, fact: WorkerFact) -> int | None:
@@ -341,54 +333,13 @@ def _reason(job: Job, waiting: Callable[[], Mapping[str, str]]) -> str:
     return f"{job.reason}; {waits_for}" if waits_for else job.reason
 
 
-def _facts_of_job(job: Job, facts: Facts) -> list[WorkerFact]:
-    generation = job.at_work
-    members = generation.members if generation else ()
-    return [fact for m in members if (fact := _fact_of(job, m, facts)) is not None]
-
-
-def _fact_of(job: Job, member: Member, facts: Facts) -> WorkerFact | None:
-    """What is known of a rank, in the newest generation that it has come to."""
-    for generation in (job.generation, job.outgoing):
-        if generation is not None:
-            fact = facts.get((job.job_id, generation.number, member.rank, member.node))
-            if fact is not None:
-                return fact
-    return None
-
-
-def _position(job: Job, mine: list[WorkerFact]) -> tuple[int, int]:
-    """(steps completed, epoch) of an active job."""
-    if job.spec.script and job.release and job.status in WITHOUT_SLOTS:
-        return job.release.step, 0
-    return max([_saved_position(job), *((fact.step, fact.epoch) for fact in mine)])
-
-
-def _end(job: Job, newest: Newest, level: int) -> tuple[int, int]:
-    """(steps completed, epoch) of a job that has ended; without a result, the furthest that it came."""
-    if job.result is not None:
-        return job.result.step, job.result.epoch
-    if level == levels.FIRST:  # nodes of the first version answer too, and tell what it saved
-        return _saved_position(job)
-    step, epoch = max(_saved_position(job), (newest.step, newest.epoch))
-    failed_at = [incident.highest_step for incident in job.incidents]
-    return max(step, job.highest_step, *failed_at), epoch
-
-
-def _saved_position(job: Job) -> tuple[int, int]:
-    """(steps completed, epoch) of the state that ranks without one begin with."""
-    saved = job.origin()
-    steps = job.steps_in(saved)
-    return (steps, saved.epoch) if saved is not None and steps else (0, 0)
-
-
 def _workers(job: Job, facts: Facts) -> list[WorkerView]:
     generation = job.at_work
     if generation is None or job.terminal or job.status in WITHOUT_SLOTS:
         return []
     views = []
     for member in generation.members:
-        fact = _fact_of(job, member, facts)
+        fact = positions.fact_of(job, member, facts)
         views.append(
             WorkerView(
                 rank=member.rank,
@@ -405,21 +356,6 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
             )
         )
     return views
-
-
-def _eta_s(
-    job: Job, mine: list[WorkerFact], step: int, total: int | None, now: float
-) -> float | None:
-    generation = job.generation
-    if job.status not in ASSIGNED or generation is None or generation.running_at is None:
-        return None
-    done = step - generation.resume_step
-    if total is None or done <= 0 or job.is_to_end:
-        return None
-    steps_s = [fact.timing.step_s for fact in mine if fact.timing is not None]
-    # What the workers measured; the clock of this node may not be the one that the times in the log are from.
-    pace_s = max(steps_s) if steps_s else max(0.0, now - generation.running_at) / done
-    return round(max(0, total - step) * pace_s, 1)
 
 
 def _generation_view(one: Generation | None) -> GenerationView | None:
