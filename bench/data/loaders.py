@@ -121,13 +121,16 @@ def _in_bucket(place: str) -> bool:
     return place.startswith("s3://")
 
 
-_OURS, _FORMATS = "distroml.external.datasets", "distroml.runtime.datasets.formats"
+_OURS = ("distroml.external.datasets", "aiohttp")
+_FORMATS = "distroml.runtime.datasets.formats"
 _OUR_S3 = ("aiobotocore.session", "distroml.runtime.datasets.stores.s3")
 _LITDATA_S3 = ("boto3", "obstore")
 OURS = {
-    "jsonl": Loader((_OURS, f"{_FORMATS}.jsonl"), _OUR_S3, "jsonl", _ours),
-    "parquet": Loader((_OURS, f"{_FORMATS}.parquet", "pyarrow.parquet"), _OUR_S3, "parquet", _ours),
-    "tar": Loader((_OURS, f"{_FORMATS}.webdataset"), _OUR_S3, "tar", _ours, ("cls", "txt")),
+    "jsonl": Loader((*_OURS, f"{_FORMATS}.jsonl"), _OUR_S3, "jsonl", _ours),
+    "parquet": Loader(
+        (*_OURS, f"{_FORMATS}.parquet", "pyarrow.parquet"), _OUR_S3, "parquet", _ours
+    ),
+    "tar": Loader((*_OURS, f"{_FORMATS}.webdataset"), _OUR_S3, "tar", _ours, ("cls", "txt")),
 }
 PEERS = {
     "litdata": Loader(("litdata",), _LITDATA_S3, "litdata", _litdata),
