@@ -106,7 +106,7 @@ class LaneOrder:
         last one of an epoch, may give it a few samples of its neighbours.
         """
         first, end = shard * self.lanes // shards, -(-(shard + 1) * self.lanes // shards)
-        chunks = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
+        chunks: Numbers = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
         return chunks[np.diff(chunks, prepend=-1) != 0]
 
     def locate(self, epoch: int, positions: Numbers) -> Located:
