@@ -83,8 +83,10 @@ class DecodedChunks:
         self.release(list(self._held))
 
     def _hold(self, keys: Iterable[int]) -> list[_Entry]:
+        queued = len(self._queue)
         entries = [self._held.get(key) or self._take_up(key) for key in keys]
-        while self._threads < min(THREADS, len(self._queue)):
+        # A thread for each new one: those that are there may be waiting for a request that stalls.
+        for _ in range(min(THREADS - self._threads, len(self._queue) - queued)):
             waits.start_thread(self._work)
             self._threads += 1
         return entries

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from distroml.datasets import Lanes
@@ -160,3 +162,24 @@ def test_the_cursor_names_what_each_shard_reads_next(member):
         assert (place.id, place.epoch) == (first, 0)
         assert (place.file, place.sample) == members[0].index.place_of(first)
     assert {one.epoch for one in places if one.dataset == "b@1"} == {3}
+
+
+def test_a_fetch_that_stalls_holds_up_no_other(member, monkeypatch):
+    one, stalled, may_go = member(), threading.Event(), threading.Event()
+    fetch = one.supply.fetch
+
+    def stalling(span):
+        if span == one.index.span(0):
+            stalled.set()
+            may_go.wait(60)
+        return fetch(span)
+
+    monkeypatch.setattr(one.supply, "fetch", stalling)
+    monkeypatch.setattr(waits, "AWAY_LIMIT_S", 10.0)
+    chunks = decoded.DecodedChunks([one])
+    try:
+        chunks.hold([0])
+        assert stalled.wait(30)
+        assert chunks.get([1])[0][0]["number"] == one.index.first_ids[1]
+    finally:
+        may_go.set()
