@@ -24,6 +24,9 @@ from distroml.runtime.data.sizing import SEQUENTIAL, SHUFFLED
 
 KEPT_EPOCHS = 2
 """Reading ahead crosses into the next epoch."""
+OPENING_GROUPS, OPENING_TURNS = 8, 32
+"""A run opens its lanes in so many groups, one after the other, each for so many turns. Its first batch then waits for few
+chunks; the price is that its first 2,048 samples come from 8 places at a time instead of 64."""
 
 
 class Located(NamedTuple):
@@ -82,6 +85,10 @@ class LaneOrder:
         self._lane_begins = _begins(share + (self._lane_at < extra))
         axis = file_axis(files, digest) if self._shuffles else np.arange(files)
         self._cut(chunk_rows, _chunks_along(axis, chunk_files))
+        opening = OPENING_TURNS * lanes.count
+        is_large = OPENING_GROUPS**2 <= lanes.count <= len(chunk_rows) and opening <= self.samples
+        self._opening = opening if is_large else 0
+        """The positions of the first epoch at which the lanes are opened."""
         self._epochs: dict[int, _Epoch] = {}
 
     def _cut(self, chunk_rows: Numbers, along: Numbers) -> None:
@@ -95,15 +102,24 @@ class LaneOrder:
         self._first_ids = _begins(chunk_rows)[self._chunks] + self._begins - chunk_begins[places]
         self._first_pieces = np.searchsorted(self._begins, self._lane_begins)
 
-    def lanes_at(self, positions: Numbers) -> Numbers:
-        """The lane that each position of an epoch draws from."""
-        return self._lane_at[positions % self.lanes]
+    def lanes_at(self, draws: Numbers) -> Numbers:
+        """The lane of each draw; those count on through the epochs."""
+        return self._lane_at[self._opened(draws) % self.samples % self.lanes]
+
+    def _opened(self, positions: Numbers) -> Numbers:
+        """The positions that are read in place of these of the first epoch. Each group is spread evenly over the axis."""
+        if positions.min(initial=self._opening) >= self._opening:
+            return positions
+        width = self.lanes // OPENING_GROUPS
+        group, within = np.divmod(positions, width * OPENING_TURNS)
+        instead = within // width * self.lanes + group * width + within % width
+        return np.where(positions < self._opening, instead, positions)
 
     def chunks_of_shard(self, shard: int, shards: int) -> Numbers:
         """The chunks of a logical shard's lanes, along the axis.
 
         It reads no others where the size of a batch is a power of two or a multiple of the lanes. Other batches, such as the
-        last one of an epoch, may give it a few samples of its neighbours.
+        first ones of a run and the last one of an epoch, may give it a few samples of its neighbours.
         """
         first, end = shard * self.lanes // shards, -(-(shard + 1) * self.lanes // shards)
         chunks: Numbers = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
@@ -111,12 +127,14 @@ class LaneOrder:
 
     def locate(self, epoch: int, positions: Numbers) -> Located:
         """The samples at these positions of an epoch."""
-        lanes = self.lanes_at(positions)
+        turns, slots = np.divmod(positions if epoch else self._opened(positions), self.lanes)
+        lanes = self._lane_at[slots]
         table = self._ordered(epoch, lanes)
-        places = self._lane_begins[lanes] + positions // self.lanes
+        places = self._lane_begins[lanes] + turns
         at = np.searchsorted(table.begins, places, "right") - 1
         begins, ends = table.window_begins[at], table.window_ends[at]
-        reach = (ends - 1 - places) * self.lanes
+        last = (turns + ends - 1 - places) * self.lanes + slots
+        reach = (last if epoch else np.maximum(last, self._opening - 1)) - positions
         if self._shuffles:
             keys = hashed(begins, key_of(*self._words, epoch, "samples"))
             places = begins + permuted(places - begins, ends - begins, keys)

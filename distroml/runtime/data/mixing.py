@@ -93,7 +93,7 @@ class MixedOrder:
         begins, ends = (drawn_before(position, self._shares) for position in self._span(step))
         numbers = [np.arange(begin, end) for begin, end in zip(begins, ends, strict=True)]
         middles = [
-            (2 * order.lanes_at(drawn % order.samples) + 1) * (self._finest // order.lanes)
+            (2 * order.lanes_at(drawn) + 1) * (self._finest // order.lanes)
             for order, drawn in zip(self._orders, numbers, strict=True)
         ]
         members = np.repeat(np.arange(len(numbers)), [len(drawn) for drawn in numbers])

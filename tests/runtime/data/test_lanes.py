@@ -85,7 +85,7 @@ def test_the_order_never_changes():
     mixed = MixedOrder([usual(), usual(3, digest="e")], [0.7, 0.3], Schedule(52_400, 100))
     draws = mixed.draws(range(0, 1500, 50), range(3), 3)
     drawn = np.stack([draws.members, draws.epochs, draws.ids]).astype("<i8")
-    assert hashlib.sha256(drawn.tobytes()).hexdigest()[:16] == "7166d48188364f21"
+    assert hashlib.sha256(drawn.tobytes()).hexdigest()[:16] == "3b10c79f332e7a85"
 
 
 @pytest.mark.parametrize(("batch_size", "count"), [(256, 8), (16, 4), (640, 5), (1024, 128)])
@@ -94,14 +94,17 @@ def test_a_shard_reads_its_own_chunks_in_every_epoch(batch_size, count):
     for shard in (0, count // 2, count - 1):
         own = set(order.chunks_of_shard(shard, count).tolist())
         assert len(own) <= 1024 / count + 2 * 1024 / 64 * (64 % count > 0)
-        for epoch in (0, 5):
-            read = mixed.draws(range(epoch * steps, (epoch + 1) * steps), [shard], count).chunks
+        opened = 0 if 8 % count == 0 else -(-2048 // batch_size)
+        for some in (range(opened, steps), range(5 * steps, 6 * steps)):
+            read = mixed.draws(some, [shard], count).chunks
             assert set(read.tolist()) <= own
 
 
-def test_a_chunk_is_not_needed_beyond_its_reach_and_few_are_in_play():
+@pytest.mark.parametrize("epoch", [0, 1])
+def test_a_chunk_is_not_needed_beyond_its_reach_and_few_are_in_play(epoch):
     mixed, steps = alone(usual(), 256)
-    draws = mixed.draws(range(steps, 2 * steps), [0], 1)
+    draws = mixed.draws(range(epoch * steps, (epoch + 1) * steps), [0], 1)
+    assert sorted(draws.ids) == list(range(51_200))
     step = np.arange(len(draws.ids)) // 256
     last = np.zeros(1024, dtype=np.int64)
     np.maximum.at(last, draws.chunks, step)
@@ -110,9 +113,13 @@ def test_a_chunk_is_not_needed_beyond_its_reach_and_few_are_in_play():
     assert len(set(draws.chunks[held].tolist())) <= 64 * 4
 
 
-def test_the_first_batch_needs_one_chunk_of_each_lane():
-    mixed, _ = alone(usual(), 1024)
-    assert len(set(mixed.draws(range(1), [0], 1).chunks.tolist())) == 64
+@pytest.mark.parametrize(("batch_size", "chunks"), [(256, 8), (1024, 32), (2048, 64)])
+def test_the_first_batch_needs_few_chunks_from_all_over_the_axis(batch_size, chunks):
+    mixed, _ = alone(order := usual(), batch_size)
+    first = mixed.draws(range(1), [0], 1).chunks
+    assert len(set(first.tolist())) == chunks
+    eighths = [np.isin(first, order.chunks_of_shard(shard, 8)).sum() for shard in range(8)]
+    assert eighths == [batch_size // 8] * 8
 
 
 def test_sorted_data_are_mixed_in_every_batch():
