@@ -11,10 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from distroml.client import AsyncClient
+from distroml.runtime.datasets.index import decode
+from distroml.runtime.datasets.reading.dataset import Dataset, Member
+from distroml.runtime.datasets.stores.direct import DirectSupply
+from distroml.runtime.datasets.stores.local import LocalStore
+from tests.runtime.datasets.samples import FORMATS, number_of
 
 MAX_POINTS = 10_000
 MAX_LINES = 1_000
 TEAM = "vision"
+DATA = "data"
+"""The folder beside the nodes' that has a dataset of each format."""
 
 
 async def remembered(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, Any]:
@@ -41,6 +48,20 @@ async def of_team(client: AsyncClient) -> dict[str, Any]:
         "webhooks": await client.webhooks(project=TEAM),
         "audit": await client.audit(project=TEAM),
     }
+
+
+async def of_datasets(client: AsyncClient, folder: Path) -> dict[str, Any]:
+    """Each dataset's version, and the batches that its stored index gives of its files, wherever those lie now."""
+    found = {}
+    for kind in FORMATS:
+        index = decode(await client.dataset_index(f"some-{kind}"))
+        data = Dataset([Member(kind, index, DirectSupply(LocalStore(folder / DATA / kind)))])
+        found[kind] = {
+            "version": await client.dataset(f"some-{kind}"),
+            "digest": index.digest,
+            "batches": [list(map(number_of, one)) for one in data.batches(8, collate=list)],
+        }
+    return found
 
 
 async def _of_job(client: AsyncClient, job_id: str) -> dict[str, Any]:

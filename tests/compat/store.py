@@ -24,9 +24,10 @@ from msgspec import Struct
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.compat.memory import TEAM, machine, of_team, remembered
+from tests.compat.memory import DATA, TEAM, machine, of_datasets, of_team, remembered
 from tests.compat.versions import NotInClone, package_at
 from tests.integration.jobs import until_checkpoint, until_status, until_step
+from tests.runtime.datasets.samples import FORMATS, write_dataset
 
 ARCHIVES = Path(__file__).parent / "stored"
 KNOWN = "known.json"
@@ -56,6 +57,8 @@ class Known(Struct, frozen=True):
     """On which they ran; elsewhere the same training may end in other bits."""
     team: dict[str, Any] = {}
     """As of ``memory.of_team``; empty for versions without accounts."""
+    datasets: dict[str, Any] = {}
+    """As of ``memory.of_datasets``; empty for versions without them."""
 
 
 def open_archive(path: Path, folder: Path) -> Known:
@@ -111,6 +114,24 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     jobs["script"] = (await client.submit(script))["job_id"]
     await client.wait(jobs["script"], WAIT_S)
     return jobs
+
+
+async def _register(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
+    """A dataset of each format, and a job that has trained on a mix; its id by its name."""
+    for kind in FORMATS:
+        place = write_dataset(kind, cluster.directory / DATA / kind, samples=24, files=2)
+        task = await client.add_dataset(f"some-{kind}", place, chunk_bytes=256, workers=1)
+        if (task := await client.wait_for_dataset(task["job_id"], WAIT_S))["status"] != "done":
+            raise RuntimeError(task["reason"])
+    mixed = small_job("mixed", steps=20, every=10) | {
+        "dataset": {"mix": {"some-jsonl": 0.7, "some-parquet@1": 0.3}},
+        "dataset_options": {"inputs": "x", "targets": "label", "classes": 2},
+        "hyperparameters": {"batch_size": 8},
+    }
+    job = await client.wait((await client.submit(mixed))["job_id"], WAIT_S)
+    if job["status"] != "COMPLETED":
+        raise RuntimeError(job["reason"])
+    return {"mixed": job["job_id"]}
 
 
 async def _found_team(client: AsyncClient) -> None:
@@ -186,21 +207,22 @@ async def make(commit: str, target: Path) -> None:
         cluster = LocalCluster(folder, slots=SLOTS, arguments=arguments, environ=environ, auth=True)
         async with cluster, cluster.client() as client:
             await _found_team(client)
-            ended = await _train(cluster, client)
+            ended = await _train(cluster, client) | await _register(cluster, client)
             before = await _agreed(cluster, ended)
             await _make_snapshots(cluster, client)
-            team = await of_team(client)
+            team, datasets = await of_team(client), await of_datasets(client, folder)
             unfinished = await _begin(cluster, client)
             for node in cluster.nodes.values():
                 node.power_off()
             with tarfile.open(fresh, "w:xz", preset=9) as tar:
-                for name in (*cluster.nodes, "admin-token"):
+                for name in (*cluster.nodes, "admin-token", DATA):
                     tar.add(folder / name, name, filter=_stored)
                 for node in cluster.nodes.values():
                     node.start()
                 await cluster.wait_ready()
                 results = await _results(client, unfinished)
-                _add(tar, KNOWN, Known(ended, before, unfinished, results, machine(), team))
+                known = Known(ended, before, unfinished, results, machine(), team, datasets)
+                _add(tar, KNOWN, known)
         fresh.replace(target)
 
 

@@ -10,9 +10,12 @@ import pytest
 
 from distroml.consensus.snapshot import decode_file
 from distroml.consensus.state import decode_state, encode_state
+from distroml.datasets import Parsing
 from distroml.local_cluster import LocalCluster
+from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.stores.local import LocalStore
 from tests.compat import dying_node
-from tests.compat.memory import forgotten, machine, of_team, remembered
+from tests.compat.memory import DATA, forgotten, machine, of_datasets, of_team, remembered
 from tests.compat.store import ARCHIVES, SLOTS, Known, open_archive
 from tests.consensus.live import until
 from tests.warm.client import warm
@@ -39,6 +42,8 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
     async with cluster, cluster.client() as client:
         if known.team:
             assert forgotten(known.team, await of_team(client)) == []
+        if known.datasets:
+            assert forgotten(known.datasets, await of_datasets(client, tmp_path)) == []
         stored, found = _stored(known), await remembered(client, known.ended)
         assert forgotten(stored, found) == []
         for name, one in stored.items():  # people compare these as a whole
@@ -50,6 +55,17 @@ async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
             assert result, job["reason"]
             assert {field: result[field] for field in exact} == {f: before[f] for f in exact}
             assert result["metrics"] == pytest.approx(before["metrics"], rel=1e-3)
+
+
+def test_the_same_files_have_the_same_digest_and_so_the_same_order(
+    archive: Path, tmp_path: Path
+) -> None:
+    """A loop that indexes a path by itself does so anew when it is resumed."""
+    if not (datasets := open_archive(archive, tmp_path).datasets):
+        pytest.skip("its version had no datasets")
+    for kind, stored in datasets.items():
+        index = build_index(LocalStore(tmp_path / DATA / kind), Parsing(chunk_bytes=256))
+        assert index.digest == stored["digest"], kind
 
 
 def test_nothing_in_a_snapshot_is_passed_over(archive: Path, tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from typing import Any, get_overloads, get_type_hints
 import msgspec
 
 import distroml
+from distroml.runtime.datasets.reading.batches import Batches
+from distroml.runtime.datasets.reading.dataset import Dataset
 
 MODULES = (
     "distroml",
@@ -31,6 +33,8 @@ _OVERLOADED_LATER = {"CheckpointManager.save_async"}
 """Their first overload is what was recorded; the others return something else only for new kinds of arguments."""
 
 NOT_FOR_USERS = {
+    "Batches": "taken_by",
+    "Dataset": "chunk_ids first_ids members transforms",
     "DistroMLError": "title",
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
     "is_concluded is_halfway least_samples roll_back shards waited_s",
@@ -39,10 +43,10 @@ NOT_FOR_USERS = {
     "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer",
     "JobSpec": "backend saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close enter "
-    "generation leave on_abort open store waiting "
+    "generation leave on_abort open store waiting patience_s timeout_s "
     "bytes_sent count_parts count_ring count_sent device_group duplex is_closed sent_to traffic wait_for_slowest",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",
-    "WorkerPlan": "blob_dir control_path environments_dir join run_dir secrets secrets_dir stores",
+    "WorkerPlan": "blob_dir control_path datasets environments_dir join run_dir secrets secrets_dir stores",
 }
 """Public members by class that only the runtime uses, or that only people read."""
 
@@ -57,7 +61,8 @@ def record() -> Entries:
         for one in sorted(_exported(module)):
             found |= _entries(f"{name}.{one}", getattr(module, one))
     run = get_type_hints(distroml.elastic)["return"]
-    found |= {f"run.{one}": what for one, what in sorted(_members(run))}
+    for name, kind in (("run", run), ("dataset", Dataset), ("dataset.batches()", Batches)):
+        found |= {f"{name}.{one}": what for one, what in sorted(_members(kind))}
     return found | _given_to_adapters()
 
 
