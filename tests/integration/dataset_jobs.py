@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,10 +29,8 @@ class Bucket(ObjectProxy):
     """While it is away, requests are refused, stall and are cut short in turn."""
 
     def __init__(self, upstream: str) -> None:
-        self._left: Counter[str] = Counter()
-        self._harmed = 0
-        self._lock, self._is_there = threading.Lock(), threading.Event()
-        self._is_there.set()
+        self._left: dict[str, int] = {}
+        self._changed = threading.Condition()
         self._owner = botocore.session.get_session().create_client(
             "s3",
             region_name="us-east-1",
@@ -49,27 +47,30 @@ class Bucket(ObjectProxy):
             self._owner.put_object(Bucket=BUCKET, Key=key, Body=file.read_bytes())
         return f"s3://{BUCKET}/{directory.name}?endpoint={self.url}"
 
-    @contextmanager
-    def away(self, after: dict[str, int]) -> Iterator[None]:
+    def go_away(self, after: dict[str, int]) -> None:
         """``after``: by directory, how many more requests are served first."""
-        self._left = Counter(after)
-        self._is_there.clear()
-        try:
-            yield
-        finally:
-            self._is_there.set()
+        with self._changed:
+            self._left = dict(after)
+
+    def come_back(self, *directories: str) -> None:
+        """Without any: for all."""
+        with self._changed:
+            for name in directories or list(self._left):
+                self._left.pop(name, None)
+            self._changed.notify_all()
 
     def harm_of(self, asked: Asked) -> Harm | None:
         name = asked.target.removeprefix(f"/{BUCKET}").strip("/").partition("/")[0]
-        with self._lock:
-            self._left[name] -= 1
-            if self._is_there.is_set() or self._left[name] >= 0:
+        with self._changed:
+            if name not in self._left:
                 return None
-            self._harmed += 1
-            return _HARMS[self._harmed % len(_HARMS)]
+            self._left[name] -= 1
+            left = self._left[name]
+        return None if left >= 0 else _HARMS[left % len(_HARMS)]
 
     def delay(self, delay_s: float) -> None:
-        self._is_there.wait(delay_s)
+        with self._changed:
+            self._changed.wait(delay_s)
 
 
 @contextmanager
@@ -79,6 +80,7 @@ def bucket_server() -> Iterator[Bucket]:
         try:
             yield bucket
         finally:
+            bucket.come_back()
             bucket.close()
 
 
@@ -123,7 +125,8 @@ async def completed(client: AsyncClient, job_id: str) -> Json:
 
 
 async def failures(client: AsyncClient, job_id: str) -> list[str]:
-    return [one["cause"]["kind"] for one in (await client.incidents(job_id))["incidents"]]
+    """The reason of each incident."""
+    return [one["reason"] for one in (await client.incidents(job_id))["incidents"]]
 
 
 async def data_waits(client: AsyncClient, job_id: str) -> list[float]:

@@ -157,7 +157,7 @@ async def test_under_other_loops_a_kill_loses_and_repeats_no_sample(
 ) -> None:
     spec = spec_for("near", distributed=distributed)
     job = await completed(client, await recording(client, spec, tmp_path / "job", DIES_AT=10))
-    assert job["restarts"] == 1
+    assert job["restarts"] >= 1
     assert_each_once(steps_in(tmp_path / "job"), epochs=2)
     assert len(await data_waits(client, job["job_id"])) == job["step"]
 

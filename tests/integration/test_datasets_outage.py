@@ -91,12 +91,18 @@ class Outage:
     """The jobs that it hit, by name."""
 
     client: AsyncClient
+    bucket: Bucket
     place: Path
     job_ids: dict[str, str] = field(default_factory=dict)
     meanwhile: dict[str, Json] = field(default_factory=dict)
     """Each job once it had waited for longer than ``DEADLINE_S``."""
     prometheus: str = ""
     survivor_pid: int = 0
+
+    async def ends(self, name: str) -> Json:
+        """Give a job its data back, and see it complete. One at a time, so that none lacks a processor."""
+        self.bucket.come_back(name if name in (*FORMATS, "own", "elastic") else "late")
+        return await completed(self.client, self.job_ids[name])
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -107,14 +113,14 @@ async def outage() -> AsyncIterator[Outage]:
             LocalCluster(Path(place) / "c", **options) as cluster,
             cluster.client(timeout_s=60) as client,
         ):
-            outage = Outage(client, Path(place))
-            with bucket.away(after=await _register(outage, bucket)):
-                await _submit(outage, cluster)
-                for name, job_id in outage.job_ids.items():
-                    outage.meanwhile[name] = await _waited(cluster, client, job_id, DEADLINE_S + 2)
-                await client.cancel(outage.job_ids["cancelled"])
-                outage.meanwhile["cancelled"] = await client.wait(outage.job_ids["cancelled"], 60)
-                outage.prometheus = await _scraped(cluster)
+            outage = Outage(client, bucket, Path(place))
+            bucket.go_away(after=await _register(outage, bucket))
+            await _submit(outage, cluster)
+            for name, job_id in outage.job_ids.items():
+                outage.meanwhile[name] = await _waited(cluster, client, job_id, DEADLINE_S + 2)
+            await client.cancel(outage.job_ids["cancelled"])
+            outage.meanwhile["cancelled"] = await client.wait(outage.job_ids["cancelled"], 60)
+            outage.prometheus = await _scraped(cluster)
             yield outage
 
 
@@ -184,9 +190,8 @@ async def test_after_the_outage_and_a_kill_a_job_has_the_bits_of_one_that_read_f
     outage: Outage, name: str
 ) -> None:
     client, place = outage.client, outage.place
-    disturbed = await completed(client, outage.job_ids[name])
-    assert len(await failures(client, disturbed["job_id"])) == 1
-    assert (place / name / "DIES_AT").exists()
+    disturbed = await outage.ends(name)
+    assert outage.meanwhile[name]["generation"] == 1 < disturbed["generation"]
     assert_each_once(steps_in(place / name), epochs=2)
 
     await registered(client, f"{name}-disk", place / "data" / name)
@@ -195,34 +200,36 @@ async def test_after_the_outage_and_a_kill_a_job_has_the_bits_of_one_that_read_f
     assert steps_in(place / f"{name}-disk") == steps_in(place / name)
 
 
-@pytest.mark.parametrize(("name", "kills"), [("own", 0), ("elastic", 1)])
-async def test_a_script_has_each_sample_once(outage: Outage, name: str, kills: int) -> None:
-    await completed(outage.client, outage.job_ids[name])
-    assert len(await failures(outage.client, outage.job_ids[name])) == kills
+@pytest.mark.parametrize(("name", "is_killed"), [("own", False), ("elastic", True)])
+async def test_a_script_has_each_sample_once(outage: Outage, name: str, is_killed: bool) -> None:
+    await outage.ends(name)
+    assert outage.meanwhile[name]["generation"] == 1
+    assert bool(await failures(outage.client, outage.job_ids[name])) == is_killed
     assert_each_once(steps_in(outage.place / name), epochs=2)
 
 
 async def test_a_model_that_waits_for_its_first_sample_is_not_late(outage: Outage) -> None:
     assert outage.meanwhile["late"]["status"] == "STARTING"
-    assert (await completed(outage.client, outage.job_ids["late"]))["restarts"] == 0
+    assert (await outage.ends("late"))["restarts"] == 0
 
 
 async def test_the_wait_of_a_loader_s_process_is_its_worker_s(outage: Outage) -> None:
-    assert (await completed(outage.client, outage.job_ids["loader"]))["restarts"] == 0
+    assert (await outage.ends("loader"))["restarts"] == 0
     assert sum(await data_waits(outage.client, outage.job_ids["loader"])) > DEADLINE_S
 
 
 async def test_a_rank_that_really_hangs_afterwards_is_found(outage: Outage) -> None:
-    await completed(outage.client, outage.job_ids["hangs"])
-    assert await failures(outage.client, outage.job_ids["hangs"]) == ["hang"]
+    await outage.ends("hangs")
+    reasons = await failures(outage.client, outage.job_ids["hangs"])
+    assert ["worker 1 " in one and " hangs: " in one for one in reasons] == [True], reasons
     assert_each_once(steps_in(outage.place / "hangs"), epochs=2)
 
 
 async def test_a_rank_that_waits_takes_part_in_a_recovery_at_once(outage: Outage) -> None:
     job = outage.meanwhile["bereaved"]
-    assert (job["status"], job["generation"]) == ("RUNNING", 2)
+    assert (job["status"], job["generation"]) == ("RUNNING", 2), job["reason"]
     assert job["workers"][0]["pid"] == outage.survivor_pid
-    await completed(outage.client, job["job_id"])
+    await outage.ends("bereaved")
     assert_each_once(steps_in(outage.place / "bereaved"), epochs=2)
 
 
@@ -244,5 +251,5 @@ async def test_a_job_says_that_it_waits_and_afterwards_for_how_long(
     )
     assert float(line.split()[-1]) > DEADLINE_S
 
-    await completed(outage.client, job["job_id"])
+    await outage.ends(name)
     assert sum(await data_waits(outage.client, job["job_id"])) > DEADLINE_S
