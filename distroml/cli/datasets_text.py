@@ -12,7 +12,7 @@ from distroml.client import Json
 from distroml.client.calls.datasets import DONE, RUNNING
 from distroml.client.sizes import size
 from distroml.dataset_tasks import progress_of
-from distroml.text.quantities import counted
+from distroml.text.quantities import counted, first_of
 
 MAX_CLASSES = 20
 RECENT: Final = timedelta(days=1)
@@ -49,10 +49,7 @@ def described(version: Json) -> Iterator[str]:
     width = max((len(one["name"]) for one in version["fields"]), default=0)
     yield from (f"  {one['name']:<{width}}  {one['type']}" for one in version["fields"])
     if classes := version["classes"]:
-        more = len(classes) - MAX_CLASSES
-        yield f"Classes: {', '.join(classes[:MAX_CLASSES])}" + (
-            f" and {more:,} more" if more > 0 else ""
-        )
+        yield f"Classes: {first_of(classes, MAX_CLASSES)}"
     if version["findings"]:
         broken = counted(version["skipped"], "broken sample")
         yield f"Left out ({broken}):" if version["skipped"] else "Left out:"
