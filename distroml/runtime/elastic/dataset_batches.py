@@ -6,6 +6,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from distroml.errors import DistroMLError, InvalidDataset
 from distroml.runtime.control.data_waits import waited_here_s
 from distroml.runtime.data.order import Schedule
@@ -49,7 +51,8 @@ class DatasetBatches(Batches):
         self._feed = Feed(dataset, schedule, seed)
         weakref.finalize(self, self._feed.close)
         self._names = " + ".join(one.name for one in dataset.members)
-        self._order = f"{dataset.digest}/{schedule.batch_size}/{schedule.drop_last}/{seed}"
+        lanes = [one.chosen_lanes for one in dataset.members]
+        self._order = msgspec.json.encode([dataset.digest, lanes, schedule, seed]).decode()
         self.sharded = False
         self._go_to(0)
         self._samples: list[Any] = []
@@ -81,7 +84,7 @@ class DatasetBatches(Batches):
         if state.get("order") != self._order:
             raise DistroMLError(
                 f"The saved state has read {state.get('datasets', 'another loader')}, and the script now reads {self._names} "
-                "with other contents, batch_size, drop_last or seed. Use those of before, or remove the saved state."
+                "with other contents, lanes, batch_size, drop_last or seed. Use those of before, or remove the saved state."
             )
         self._go_to(state["taken"])
 

@@ -33,7 +33,7 @@ def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[
     if spec.model == "transformer":
         return _for_transformer(dataset, spec, Pairing.of(spec.dataset_options), first)
     pairing = Pairing.of(spec.dataset_options, side=int(option_value(spec, "dataset", "side")))
-    return _for_classifier(dataset, spec, pairing, first)
+    return _for_classifier(dataset, spec, pairing.settled_by(dataset), first)
 
 
 def _fields(sample: object) -> Mapping[str, Any]:

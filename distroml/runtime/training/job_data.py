@@ -74,10 +74,11 @@ def _transform(name: object) -> Transform:
 def shaped_for(adapter: FrameworkAdapter, dataset: Dataset) -> Registered:
     """Samples keep their fields for an adapter that has its own way with a batch, unless the job names inputs or targets."""
     kind, spec = type(adapter), adapter.spec
-    pairing = Pairing.of(spec.dataset_options)
+    dataset = transformed(dataset, spec)
+    pairing = Pairing.of(spec.dataset_options).settled_by(dataset)
     needs_pairs = not overrides(kind, "forward", "train_step", "collate")
     return Registered(
-        transformed(dataset, spec),
+        dataset,
         pair=pairing if pairing.is_asked_for or needs_pairs else None,
         collate=adapter.collate if overrides(kind, "collate") else None,
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from distroml.errors import InvalidDataset
 from distroml.misspelt import meant
+from distroml.runtime.datasets.reading.dataset import Dataset
 
 Pair = tuple[NDArray[Any], NDArray[Any]]
 TOKENS, IMAGE, LABEL = "tokens", "image", "label"
@@ -44,6 +45,12 @@ class Pairing:
     @property
     def is_asked_for(self) -> bool:
         return bool(self.inputs or self.targets)
+
+    def settled_by(self, dataset: Dataset) -> Pairing:
+        """With "all but the targets" named once, by the first sample: others may have their fields in another order."""
+        if self.inputs or not self.targets or not isinstance(first := dataset[0], Mapping):
+            return self
+        return replace(self, inputs=self._fields_of(first)[0])
 
     def __call__(self, sample: Mapping[str, Any]) -> Pair:
         """Integers become int64, other numbers float32, an image float32 [3, height, width] from 0 to 1.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 from torch import nn
 
 import distroml
+from distroml.datasets import Lanes
 from distroml.errors import DistroMLError, InvalidDataset, InvalidSpec
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -84,6 +86,14 @@ def test_the_default_forward_gets_pairs_of_tokens_images_and_tables(tmp_path: Pa
     inputs, targets = table.batch(FIRST)
     assert inputs.tolist() == [record(number)["x"] for number in range(4)]
     assert targets.tolist() == [record(number)["label"] for number in range(4)]
+
+
+def test_inputs_that_are_not_named_keep_the_order_of_the_first_sample(tmp_path: Path) -> None:
+    (tmp_path / "t.jsonl").write_text('{"a": 1, "b": 2, "y": 0}\n{"b": 2, "y": 1, "a": 1}\n')
+    dataset = Dataset([Member("t@1", index_of(tmp_path), DirectSupply(LocalStore(tmp_path)))])
+    built_in, _ = for_model(dataset, "mlp", targets="y", classes=2)
+    for data in (shaped(dataset, targets="y"), built_in):
+        assert data.batch(FIRST[:2])[0].tolist() == [[1, 2], [1, 2]]
 
 
 def test_an_own_forward_gets_the_fields_unless_the_job_names_some(tmp_path: Path) -> None:
@@ -226,6 +236,9 @@ def test_an_elastic_loop_goes_on_where_its_saved_state_was(tmp_path: Path) -> No
     assert numbers(2) + numbers(5) == plain
     with pytest.raises(DistroMLError, match="has read jsonl@1"):
         numbers(9, batch_size=4)
+    dataset = Dataset([replace(dataset.members[0], lanes=Lanes(count=1, window_chunks=1))])
+    with pytest.raises(DistroMLError, match="lanes"):
+        numbers(9)
 
 
 def test_options_of_run_batches_that_would_have_no_effect_are_refused(tmp_path: Path) -> None:
