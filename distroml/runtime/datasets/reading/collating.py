@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -20,8 +21,7 @@ def collate(samples: Sequence[Any]) -> Any:
     """
     first, kinds = samples[0], set(map(type, samples))
     if all(issubclass(kind, Mapping) for kind in kinds):
-        names = dict.fromkeys(chain.from_iterable(samples))
-        return {name: collate([one.get(name) for one in samples]) for name in names}
+        return {name: collate(values) for name, values in _fields(samples).items()}
     if kinds == {tuple}:
         return tuple(collate(parts) for parts in zip(*samples, strict=True))
     torch = sys.modules.get("torch")
@@ -31,6 +31,14 @@ def collate(samples: Sequence[Any]) -> Any:
     if (stacked := _stacked(samples)) is None:
         return list(samples)
     return torch.from_numpy(stacked) if torch else stacked
+
+
+def _fields(samples: Sequence[Mapping[Any, Any]]) -> dict[Any, list[Any]]:
+    if len(set(map(len, samples))) == 1:  # most likely all have the same, which is twice as fast
+        with suppress(KeyError):
+            return {name: [one[name] for one in samples] for name in samples[0]}
+    names = dict.fromkeys(chain.from_iterable(samples))
+    return {name: [one.get(name) for one in samples] for name in names}
 
 
 def _stacked(values: Sequence[Any]) -> np.ndarray[Any, Any] | None:
