@@ -20,13 +20,13 @@ import numpy as np
 from distroml.datasets import Lanes
 from distroml.errors import NotBuilt
 from distroml.runtime.data.keyed import Numbers, hashed, key_of, permuted
-from distroml.runtime.data.sizing import SEQUENTIAL, SHUFFLED
+from distroml.runtime.data.sizing import SEQUENTIAL, SHUFFLED, USUAL_LANES
 
 KEPT_EPOCHS = 2
 """Reading ahead crosses into the next epoch."""
-OPENING_GROUPS, OPENING_TURNS = 8, 32
+OPENING_GROUPS, OPENING_TURNS = 4, 16
 """A run opens its lanes in so many groups, one after the other, each for so many turns. Its first batch then waits for few
-chunks; the price is that its first 2,048 samples come from 8 places at a time instead of 64."""
+chunks; the price is that its first 1,024 samples come from 16 places at a time instead of 64."""
 
 
 class Located(NamedTuple):
@@ -86,7 +86,7 @@ class LaneOrder:
         axis = file_axis(files, digest) if self._shuffles else np.arange(files)
         self._cut(chunk_rows, _chunks_along(axis, chunk_files))
         opening = OPENING_TURNS * lanes.count
-        is_large = OPENING_GROUPS**2 <= lanes.count <= len(chunk_rows) and opening <= self.samples
+        is_large = USUAL_LANES <= lanes.count <= len(chunk_rows) and opening <= self.samples
         self._opening = opening if is_large else 0
         """The positions of the first epoch at which the lanes are opened."""
         self._epochs: dict[int, _Epoch] = {}
@@ -122,8 +122,9 @@ class LaneOrder:
         first ones of a run and the last one of an epoch, may give it a few samples of its neighbours.
         """
         first, end = shard * self.lanes // shards, -(-(shard + 1) * self.lanes // shards)
-        chunks: Numbers = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
-        return chunks[np.diff(chunks, prepend=-1) != 0]
+        chunks = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
+        distinct: Numbers = chunks[np.diff(chunks, prepend=-1) != 0]
+        return distinct
 
     def locate(self, epoch: int, positions: Numbers) -> Located:
         """The samples at these positions of an epoch."""

@@ -85,7 +85,7 @@ def test_the_order_never_changes():
     mixed = MixedOrder([usual(), usual(3, digest="e")], [0.7, 0.3], Schedule(52_400, 100))
     draws = mixed.draws(range(0, 1500, 50), range(3), 3)
     drawn = np.stack([draws.members, draws.epochs, draws.ids]).astype("<i8")
-    assert hashlib.sha256(drawn.tobytes()).hexdigest()[:16] == "3b10c79f332e7a85"
+    assert hashlib.sha256(drawn.tobytes()).hexdigest()[:16] == "25c9f93f92c93317"
 
 
 @pytest.mark.parametrize(("batch_size", "count"), [(256, 8), (16, 4), (640, 5), (1024, 128)])
@@ -94,7 +94,7 @@ def test_a_shard_reads_its_own_chunks_in_every_epoch(batch_size, count):
     for shard in (0, count // 2, count - 1):
         own = set(order.chunks_of_shard(shard, count).tolist())
         assert len(own) <= 1024 / count + 2 * 1024 / 64 * (64 % count > 0)
-        opened = 0 if 8 % count == 0 else -(-2048 // batch_size)
+        opened = 0 if 16 % count == 0 else -(-1024 // batch_size)
         for some in (range(opened, steps), range(5 * steps, 6 * steps)):
             read = mixed.draws(some, [shard], count).chunks
             assert set(read.tolist()) <= own
@@ -113,7 +113,7 @@ def test_a_chunk_is_not_needed_beyond_its_reach_and_few_are_in_play(epoch):
     assert len(set(draws.chunks[held].tolist())) <= 64 * 4
 
 
-@pytest.mark.parametrize(("batch_size", "chunks"), [(256, 8), (1024, 32), (2048, 64)])
+@pytest.mark.parametrize(("batch_size", "chunks"), [(256, 16), (512, 32), (1024, 64)])
 def test_the_first_batch_needs_few_chunks_from_all_over_the_axis(batch_size, chunks):
     mixed, _ = alone(order := usual(), batch_size)
     first = mixed.draws(range(1), [0], 1).chunks
