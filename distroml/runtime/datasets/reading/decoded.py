@@ -15,12 +15,17 @@ from distroml.runtime.datasets.formats.interface import Rows
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.reading.member import Member
 from distroml.runtime.datasets.recent import Recent
+from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.retrying import retried
 
 THREADS = 16
 """Chunks that are fetched at a time. They end when nothing is left to fetch."""
+DISK_THREADS, LARGE_CHUNK_BYTES = 4, 256 * 1024
+"""Large chunks of a directory cost work, not waiting. More threads would each touch fresh memory: a fifth more time."""
 IDLE_BYTES = 256 * 1024**2
 """Chunks that nobody needs now stay within this much memory, so a small dataset is decoded only once."""
+PASSED_BYTES = 16 * 1024**2
+"""The same for a reader that passes through a larger dataset, and so would not meet them again before they are gone."""
 SHARED_BYTES = 64 * 1024**2
 """The same for what the chunks of a file share, such as its footer."""
 
@@ -34,17 +39,22 @@ class _Entry:
 
 
 class DecodedChunks:
-    """A chunk's **key** is its number among the chunks of all members. Thread-safe, but not across a fork."""
+    """A chunk's **key** is its number among the chunks of all members. Thread-safe, but not across a fork.
 
-    def __init__(self, members: Sequence[Member]) -> None:
+    Args:
+        in_order: the reader goes through whole epochs.
+    """
+
+    def __init__(self, members: Sequence[Member], *, in_order: bool = False) -> None:
         self._members = members
         self.first_keys = np.cumsum([0, *(len(one.index.chunks) for one in members)])
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
-        self._idle = Recent[int, _Entry](IDLE_BYTES)
+        passes = in_order and sum(one.index.extent.size_bytes for one in members) > IDLE_BYTES
+        self._idle = Recent[int, _Entry](min(PASSED_BYTES, IDLE_BYTES) if passes else IDLE_BYTES)
         self._queue: deque[_Entry] = deque()
-        self._threads = 0
+        self._threads, self._most_threads = 0, max(map(_threads_for, members))
         self._problems: dict[_Entry, str] = {}
         self._shared = Recent[tuple[int, int], bytes](SHARED_BYTES)
         waits.announce_reader()
@@ -86,7 +96,7 @@ class DecodedChunks:
         queued = len(self._queue)
         entries = [self._held.get(key) or self._take_up(key) for key in keys]
         # A thread for each new one: those that are there may be waiting for a request that stalls.
-        for _ in range(min(THREADS - self._threads, len(self._queue) - queued)):
+        for _ in range(min(self._most_threads - self._threads, len(self._queue) - queued)):
             waits.start_thread(self._work)
             self._threads += 1
         return entries
@@ -165,3 +175,10 @@ class DecodedChunks:
     def _place_of(self, key: int) -> tuple[int, int]:
         member = int(np.searchsorted(self.first_keys, key, "right")) - 1
         return member, key - int(self.first_keys[member])
+
+
+def _threads_for(member: Member) -> int:
+    extent, supply = member.index.extent, member.supply
+    is_near = isinstance(supply, DirectSupply) and supply.is_on_disk
+    is_large = extent.size_bytes >= LARGE_CHUNK_BYTES * extent.chunks
+    return DISK_THREADS if is_near and is_large else THREADS

@@ -89,7 +89,7 @@ class Feed:
         members = dataset.members
         orders = [member.order(seed) for member in members]
         self._order = MixedOrder(orders, [member.weight for member in members], schedule)
-        self._chunks = DecodedChunks(members)
+        self._chunks = DecodedChunks(members, in_order=True)
         self._lengths = np.concatenate([member.index.chunks["length"] for member in members])
         self._shards: tuple[tuple[int, ...], int] = ((), 0)
         self._coming: deque[_Planned] = deque()

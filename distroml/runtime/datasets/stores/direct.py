@@ -8,6 +8,7 @@ from blake3 import blake3
 
 from distroml.errors import DatasetChanged
 from distroml.runtime.datasets.stores.interface import DataStore
+from distroml.store_urls import is_on_disk
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
@@ -19,6 +20,10 @@ READS = 2
 class DirectSupply:
     def __init__(self, store: DataStore) -> None:
         self._store = store
+
+    @property
+    def is_on_disk(self) -> bool:
+        return is_on_disk(self._store.url)
 
     def fetch(self, span: Span) -> bytes:
         how = "its bytes differ"
