@@ -12,6 +12,7 @@ from distroml.errors import DataAway
 from distroml.runtime.datasets.index import Span
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range
+from distroml.store_urls import is_on_disk
 
 AHEAD_SPANS, AHEAD_BYTES = 16, 64 * 2**20
 
@@ -29,9 +30,7 @@ class PatientStore:
         return iter(patiently(lambda: tuple(self._store.list()), what=what))
 
     def read(self, name: str, offset: int, length: int) -> Range:
-        if self.url.startswith(
-            "file:"
-        ):  # a thread that watches costs more than reading a small file
+        if is_on_disk(self.url):  # a thread that watches costs more than reading a small file
             with contextlib.suppress(DataAway):
                 return self._store.read(name, offset, length)
         return patiently(lambda: self._store.read(name, offset, length), what=repr(name))

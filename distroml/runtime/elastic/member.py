@@ -30,7 +30,7 @@ from distroml.runtime.control.data_waits import DATA_WAIT
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import end_process
 from distroml.runtime.control.messages import Progress
-from distroml.runtime.datasets.reading.waits import AWAY_LIMIT_S
+from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.elastic.batches import reads_registered
 from distroml.runtime.elastic.gradients import BackwardWatch, GradientMean
 from distroml.runtime.elastic.keeping import Keeping

@@ -18,6 +18,7 @@ from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import Join
 from distroml.runtime.datasets.reading import waits
+from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.layout.placement import layout_of
 from distroml.runtime.training.batches.indexed import BatchSource
 from distroml.runtime.training.dist import STOP, VACATE, Dist
@@ -70,7 +71,7 @@ class Membership:
             device=prepared.adapter.device,
             owners=join.owners,
         )
-        group.patience_s = waits.AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
+        group.patience_s = AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None

@@ -12,10 +12,8 @@ from typing import Any, Final, TypeVar
 
 from distroml.errors import DataAway, DatasetChanged
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
-from distroml.runtime.datasets.stores.retrying import retried
+from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S, retried
 
-AWAY_LIMIT_S = 15 * 60.0
-"""How long one request is tried again."""
 BLOCK_BYTES = 2**22
 BLOCKS_AHEAD = 3
 

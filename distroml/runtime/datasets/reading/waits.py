@@ -16,10 +16,8 @@ from typing import TypeVar
 
 from distroml.errors import DataAway
 from distroml.runtime.control.data_waits import tell_worker
-from distroml.runtime.datasets.stores.retrying import retried
+from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S, retried
 
-AWAY_LIMIT_S = 3600.0
-"""How long a reader waits for one thing."""
 LOOK_S = 0.1
 """How often a reader that waits looks whether it should go on waiting."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0

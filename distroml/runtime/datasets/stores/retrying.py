@@ -9,6 +9,8 @@ from typing import TypeVar
 
 from distroml.errors import DataAway
 
+AWAY_LIMIT_S = 3600.0
+"""How long a reader waits for one thing."""
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
 
 _T = TypeVar("_T")
