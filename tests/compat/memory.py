@@ -92,9 +92,14 @@ async def _files(client: AsyncClient, job_id: str) -> dict[str, str]:
 
 def machine() -> str:
     """What decides, beside the program, in which bits a training ends."""
-    facts = Path("/proc/cpuinfo").read_text().splitlines()
-    model = next((line for line in facts if line.startswith("model name")), platform.machine())
-    return f"torch {version('torch')} on {model.partition(':')[2].strip() or model}"
+    lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text().splitlines())
+    facts = {name.strip(): value.strip() for name, _, value in lines}
+    model = facts.get("model name", platform.machine())
+    if not any(
+        map(str.isdigit, model)
+    ):  # clouds say "AMD EPYC" of generations that round differently
+        model += f", family {facts.get('cpu family')}, model {facts.get('model')}"
+    return f"torch {version('torch')} on {model}"
 
 
 def forgotten(before: Any, now: Any, where: str = "") -> list[str]:
