@@ -12,7 +12,7 @@ import numpy as np
 
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows
-from distroml.runtime.datasets.reading import waits
+from distroml.runtime.datasets.reading import threads, waits
 from distroml.runtime.datasets.reading.member import Member
 from distroml.runtime.datasets.recent import Recent
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -90,14 +90,16 @@ class DecodedChunks:
 
     def close(self) -> None:
         """Fetch nothing more of what is held."""
-        self.release(list(self._held))
+        # At the program's end, the interpreter may have ended a thread that holds the lock.
+        if not threads.is_ending():
+            self.release(list(self._held))
 
     def _hold(self, keys: Iterable[int]) -> list[_Entry]:
         queued = len(self._queue)
         entries = [self._held.get(key) or self._take_up(key) for key in keys]
         # A thread for each new one: those that are there may be waiting for a request that stalls.
         for _ in range(min(self._most_threads - self._threads, len(self._queue) - queued)):
-            waits.start_thread(self._work)
+            threads.start(self._work)
             self._threads += 1
         return entries
 
@@ -146,7 +148,9 @@ class DecodedChunks:
     def _fill(self, entry: _Entry) -> None:
         load, note = partial(self._load, entry.key), partial(self._problems.__setitem__, entry)
         try:
-            entry.rows = retried(load, lambda: not entry.is_dropped, note)
+            entry.rows = retried(
+                load, lambda: not (entry.is_dropped or threads.is_ending()), note, threads.pause
+            )
         except Exception as error:
             entry.error = error
         finally:
@@ -157,9 +161,9 @@ class DecodedChunks:
         index, supply = self._members[member].index, self._members[member].supply
         data = supply.fetch(index.span(chunk))
         self.fetched_bytes += len(data)
-        return rows_of(
-            index, chunk, data, self._shared_of(member, int(index.chunks["file"][chunk]))
-        )
+        shared = self._shared_of(member, int(index.chunks["file"][chunk]))
+        with threads.decoding():
+            return rows_of(index, chunk, data, shared)
 
     def _shared_of(self, member: int, file: int) -> bytes:
         if (span := self._members[member].index.shared_span(file)) is None:

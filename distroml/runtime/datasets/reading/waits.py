@@ -16,6 +16,7 @@ from typing import TypeVar
 
 from distroml.errors import DataAway
 from distroml.runtime.control.data_waits import tell_worker
+from distroml.runtime.datasets.reading import threads
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S, retried
 
 LOOK_S = 0.1
@@ -93,14 +94,9 @@ def patiently(call: Callable[[], _T], check: Check | None = None, what: str = "a
     def note(detail: str) -> None:
         problem[0] = detail
 
-    start_thread(work)
+    threads.start(work)
     try:
         wait_until(lambda s: bool(wait([result], s).done), lambda: what, lambda: problem[0], check)
     finally:
         given_up.set()
     return result.result()
-
-
-def start_thread(work: Callable[[], None]) -> None:
-    """As a daemon, since a store that stalls must not keep the program from ending."""
-    threading.Thread(target=work, name="dataset-fetch", daemon=True).start()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -12,6 +14,7 @@ from distroml.runtime.data.order import Schedule
 from distroml.runtime.datasets.reading import decoded, feed, waits
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.feed import Feed
+from tests.runtime.datasets.samples import write_dataset
 
 NARROW = Lanes(count=4, window_chunks=2)
 
@@ -183,3 +186,34 @@ def test_a_fetch_that_stalls_holds_up_no_other(member, monkeypatch):
         assert chunks.get([1])[0][0]["number"] == one.index.first_ids[1]
     finally:
         may_go.set()
+
+
+ENDS_EARLY = """
+import itertools, sys, threading, distroml
+from distroml.runtime.datasets.reading import decoded
+rows_of, calls, busy = decoded.rows_of, itertools.count(), threading.Event()
+
+def slowly(*chunk):
+    if next(calls) == 1:
+        busy.set()
+        while threading.main_thread().is_alive():
+            rows_of(*chunk)
+        for _ in range(200):
+            rows_of(*chunk)
+        print("decoded", flush=True)
+    return rows_of(*chunk)
+
+decoded.rows_of = slowly
+chunks = decoded.DecodedChunks(distroml.dataset(sys.argv[1], chunk_bytes=256).members)
+chunks.hold(range(32))
+busy.wait()
+"""
+
+
+def test_a_program_may_end_while_chunks_are_decoded(tmp_path):
+    """The interpreter would end such a thread within pyarrow, which aborts the process."""
+    files = write_dataset("parquet", tmp_path, samples=512)
+    done = subprocess.run(
+        [sys.executable, "-c", ENDS_EARLY, files], capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "decoded\n", "")
