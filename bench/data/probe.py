@@ -6,6 +6,7 @@ The order is JSON: the name of a function here, its arguments, and the file that
 from __future__ import annotations
 
 import json
+import os
 import resource
 import sys
 import time
@@ -110,6 +111,8 @@ def main() -> None:
     }
     name, arguments, result = json.loads(sys.argv[1])
     Path(result).write_text(json.dumps(functions[name](**arguments)))
+    if arguments.get("side") in PEERS:
+        os._exit(0)  # litdata may crash at its end while it still downloads
 
 
 if __name__ == "__main__":
