@@ -111,8 +111,8 @@ def main() -> None:
     }
     name, arguments, result = json.loads(sys.argv[1])
     Path(result).write_text(json.dumps(functions[name](**arguments)))
-    if arguments.get("side") in PEERS:
-        os._exit(0)  # litdata may crash at its end while it still downloads
+    if str(arguments.get("side")).startswith("litdata"):
+        os._exit(0)  # it may crash at its end while it still downloads
 
 
 if __name__ == "__main__":
