@@ -37,7 +37,7 @@ demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and
 	@$(BIN)/python -m distroml.demo $(ARGS)
 
 test: check $(FRAMEWORKS_STAMP) network-tools chromium ## all checks, then all tests, in JOBS processes
-	@echo "The tests take about 30 minutes on 2 cores; the quick ones come first."
+	@echo "The tests take about 35 minutes on 2 cores; the quick ones come first."
 	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
