@@ -13,13 +13,12 @@ from __future__ import annotations
 import functools
 import typing
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct
 from msgspec.structs import FieldInfo, replace
 
-from distroml.datasets import BUILT_IN
 from distroml.errors import NotBuilt
 from distroml.spec_datasets import is_free_text
 
@@ -174,14 +173,54 @@ OPTIONS: Final[dict[str, int]] = {
 }
 """Options of built-in models and datasets: keys of a dictionary, which older nodes would read and not know."""
 
-VALUES: Final[dict[str, tuple[int, tuple[object, ...]]]] = {
-    "distributed.strategy": (6, ("data_parallel",)),
-    "resources.gpus_per_worker": (6, (0,)),
-    "compression.enabled": (6, (False,)),
-    "dataset": (7, BUILT_IN),
+VALUES: Final[dict[str, dict[object, int]]] = {
+    "framework": {"pytorch": 1},
+    "model": {"mlp": 1, "cnn": 1, "transformer": 1},
+    "dataset": {"synthetic": 1, "digits": 1, "text": 1},
+    "precision": {"fp32": 2, "bf16": 2, "fp16": 2},
+    "resources.gpus_per_worker": {0: 1, 1: 6},
+    "distributed.strategy": {
+        "data_parallel": 1,
+        "zero": 6,
+        "fsdp": 6,
+        "hsdp": 6,
+        "pipeline": 6,
+        "pipeline_parallel": 6,
+        "tensor": 6,
+        "tensor_parallel": 6,
+        "hybrid": 6,
+        "local_sgd": 6,
+        "diloco": 6,
+        "parameter_server": 6,
+    },
+    "distributed.backend": {"gloo": 1, "nccl": 1},
+    "distributed.reduction": {"deterministic": 1, "fast": 1},
+    "distributed.schedule": {"1f1b": 6, "gpipe": 6, "interleaved": 6, "zero_bubble": 6},
+    "compression.enabled": {False: 1, True: 6},
+    "compression.method": {"bf16": 6, "fp16": 6, "powersgd": 6, "topk": 6, "onebit": 6},
+    "hyperparameters.optimizer": {"adam": 1, "adamw": 1, "sgd": 1},
+    "checkpointing.best_is": {"min": 1, "max": 1},
+    "checkpointing.compression": {"none": 1, "zstd": 1},
+    "early_stopping.best_is": {"min": 2, "max": 2},
 }
-"""Fields of a specification to which a level brought further values, and the values that they could have before it. Older
-nodes would read the new ones and ignore them."""
+"""Every choice in a specification, with the level that brought it. Older nodes would read a newer one and ignore it."""
+
+OTHER_VALUES: Final[dict[str, int]] = {
+    "dataset": 7,
+    "resources.gpus_per_worker": 6,
+    "distributed.strategy": 6,
+}
+"""The level of the values that ``VALUES`` does not list, such as the names of registered datasets."""
+
+
+class _Need(NamedTuple):
+    """Something that a specification sets, and the level that brought it."""
+
+    field: str
+    level: int
+    is_value: bool = False
+    """The level is that of the value, not of the field."""
+
 
 _T = TypeVar("_T")
 
@@ -198,8 +237,8 @@ def as_of(level: int, value: _T) -> _T:
 
 def beyond(level: int, spec: JobSpec) -> str | None:
     """Dotted path of the first field of a specification that is set and newer than ``level``; None: there is none."""
-    newer = _set_beyond(level, spec, "")
-    return next((name for name in newer if name != "dataset" or not is_free_text(spec)), None)
+    unmet = _first_unmet(level, spec)
+    return None if unmet is None else unmet.field
 
 
 def sparing(spec: JobSpec) -> JobSpec:
@@ -208,7 +247,7 @@ def sparing(spec: JobSpec) -> JobSpec:
     So its bytes stay the same when newer versions have more fields, and older ones read it whenever
     they can run it.
     """
-    return as_of(next(one for one in range(FIRST, NEWEST + 1) if beyond(one, spec) is None), spec)
+    return as_of(max([FIRST, *(need.level for need in _needs(spec))]), spec)
 
 
 def of_field(kind: type[Struct], name: str) -> int:
@@ -233,33 +272,54 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
             "far that is, 'distroml upgrade finish' ends it."
         )
     spec = getattr(command, "spec", None)
-    field = None if spec is None else beyond(level, spec)
-    if field is None:
+    unmet = None if spec is None else _first_unmet(level, spec)
+    if unmet is None:
         return None
-    what = f"This value of {field}" if field in VALUES else field
+    what = f"This value of {unmet.field}" if unmet.is_value else unmet.field
     return NotBuilt(
         f"{what} is not available yet: this cluster is being upgraded, and some nodes may not know it. End the upgrade "
         "with 'distroml upgrade finish', or leave the field out.",
-        field=field,
+        field=unmet.field,
     )
 
 
-def _set_beyond(level: int, value: Struct, path: str) -> Iterator[str]:
-    newer, _ = _fields(type(value), level)
-    for field in msgspec.structs.fields(type(value)):
-        name, held = f"{path}{field.name}", getattr(value, field.name)
-        if field.name in newer:
-            if held != _default(field):
-                yield name
-        elif name in VALUES:
-            since, before = VALUES[name]
-            if since > level and held not in before:
-                yield name
+def _first_unmet(level: int, spec: JobSpec) -> _Need | None:
+    return next((need for need in _needs(spec) if need.level > level), None)
+
+
+def _needs(spec: JobSpec) -> list[_Need]:
+    """What a specification sets, in the order of its fields."""
+    needs = _needs_in(spec, "")
+    return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
+
+
+def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:
+    for name, default, since in _declared(type(value)):
+        held = getattr(value, name)
+        if held == default:
+            continue
+        path = f"{parent}{name}"
+        if since > FIRST:
+            yield _Need(path, since)
+        if path in VALUES:
+            yield _Need(path, _of_value(path, held), is_value=True)
         elif isinstance(held, Struct):
-            yield from _set_beyond(level, held, f"{name}.")
+            yield from _needs_in(held, f"{path}.")
         elif isinstance(held, dict):
-            options = (f"{name}.{key}" for key in held)
-            yield from (one for one in options if OPTIONS.get(one, FIRST) > level)
+            options = (f"{path}.{key}" for key in held)
+            yield from (_Need(one, OPTIONS[one]) for one in options if one in OPTIONS)
+
+
+def _of_value(path: str, value: object) -> int:
+    other = OTHER_VALUES.get(path, FIRST)
+    return other if isinstance(value, Struct) else VALUES[path].get(value, other)
+
+
+@functools.cache
+def _declared(kind: type[Struct]) -> tuple[tuple[str, Any, int], ...]:
+    """Name, default and level of each field. Kept, since ``msgspec.structs.fields`` evaluates all annotations each time."""
+    fields = msgspec.structs.fields(kind)
+    return tuple((one.name, _default(one), of_field(kind, one.name)) for one in fields)
 
 
 def _default(field: FieldInfo) -> Any:

@@ -6,6 +6,7 @@ A field is a setting of a node or one of a job specification.
 from __future__ import annotations
 
 import difflib
+import functools
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any, get_args, get_origin
@@ -69,7 +70,7 @@ def _plain(name: str) -> str:
 
 def field_paths(kind: type[Struct], parent: str = "") -> Iterator[str]:
     """Dotted paths of all fields of a Struct and of the Structs in it."""
-    for field in msgspec.structs.fields(kind):
+    for field in _fields(kind):
         path = f"{parent}{field.encode_name}"
         yield path
         for part in _structs_in(field.type):
@@ -78,13 +79,19 @@ def field_paths(kind: type[Struct], parent: str = "") -> Iterator[str]:
 
 def field_types(kind: type[Struct], parent: str = "") -> Iterator[tuple[str, type]]:
     """Dotted path and type of each field that holds one plain value, or null."""
-    for field in msgspec.structs.fields(kind):
+    for field in _fields(kind):
         path = f"{parent}{field.encode_name}"
         for part in _structs_in(field.type):
             yield from field_types(part, f"{path}.")
         plain = [part for part in _parts(field.type) if part in (bool, int, float, str)]
         if len(plain) == 1:
             yield path, plain[0]
+
+
+@functools.cache
+def _fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    """Kept, since msgspec evaluates all annotations each time."""
+    return msgspec.structs.fields(kind)
 
 
 def _parts(annotation: Any) -> Iterator[Any]:

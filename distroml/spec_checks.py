@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 from typing import TYPE_CHECKING, Any
@@ -108,7 +109,12 @@ def value_types(kind: type[Struct], *, has_program: bool) -> dict[str, type]:
     Args:
         has_program: the job has an entrypoint; only that knows what its options are.
     """
-    return dict(field_types(kind)) | ({} if has_program else _OPTION_TYPES)
+    return _plain_types(kind) | ({} if has_program else _OPTION_TYPES)
+
+
+@functools.cache
+def _plain_types(kind: type[Struct]) -> dict[str, type]:
+    return dict(field_types(kind))
 
 
 def check(spec: JobSpec) -> None:

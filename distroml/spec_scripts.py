@@ -7,7 +7,6 @@ import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from msgspec import Struct
 
 from distroml.errors import InvalidSpec
@@ -131,9 +130,9 @@ def _unheeded(path: str) -> str:
 
 def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:
     """Dotted paths of the fields that differ from their defaults."""
-    for field in msgspec.structs.fields(type(value)):
-        given, usual = getattr(value, field.name), getattr(default, field.name)
-        path = f"{parent}{field.name}"
+    for name in value.__struct_fields__:
+        given, usual = getattr(value, name), getattr(default, name)
+        path = f"{parent}{name}"
         if isinstance(given, Struct) and isinstance(usual, Struct):
             yield from _changed(given, usual, f"{path}.")
         elif given != usual:

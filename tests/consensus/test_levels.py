@@ -14,16 +14,17 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from distroml import commands as c
-from distroml import levels
+from distroml import levels, spec_checks
 from distroml.commands import Entry, Outcome, encode_entry
 from distroml.consensus.authentication import ClusterKeys, LinkSecurity
 from distroml.consensus.peers import Channel, PeerLinks
 from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, decode_state, digest_state, encode_state
+from distroml.datasets import BUILT_IN
 from distroml.http.routes.jobs import bytes_of
 from distroml.model import Cause, FailureKind, JobStatus
-from distroml.spec import EarlyStopping, Hyperparameters, InitFrom, JobSpec
+from distroml.spec import Distributed, EarlyStopping, Hyperparameters, InitFrom, JobSpec
 from tests.builders import Log, checkpoint, fail, form, members, node, running, submit
 from tests.compat.versions import AT_LEVEL_2, AT_LEVEL_4, AT_LEVEL_5, FIRST, need_package
 from tests.consensus import first_version_driver
@@ -251,6 +252,38 @@ class TestSpecifications:
         assert levels.refusal(2, command) is None
         log = Log(level=levels.FIRST)
         assert log(command).outcome.error == refused.slug, "nor does it count where it is in a log"
+
+    def test_every_choice_has_its_level(self) -> None:
+        """Fails where a strategy, an optimizer or the like was added and not entered in ``levels.VALUES``."""
+        choices = {path: available for path, (available, _) in spec_checks._CHOICES.items()}
+        without_level = [
+            f"{path}: {value}"
+            for path, values in (choices | {"dataset": BUILT_IN}).items()
+            for value in values
+            if value not in levels.VALUES.get(path, {})
+        ]
+        assert not without_level, (
+            f"enter these in levels.VALUES, at level {levels.NEWEST} or a new one"
+        )
+
+    def test_two_values_of_one_field_may_have_different_levels(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setitem(levels.VALUES["distributed.strategy"], "next", 7)
+        monkeypatch.setitem(levels.VALUES["precision"], "fp8", 7)
+
+        def refusal(level: int, **given: Any) -> str:
+            command = c.SubmitJob(job_id="j", run_id="r", spec=JobSpec(**given))
+            refused = levels.refusal(level, command)
+            return refused.detail.partition(" is not available")[0] if refused else ""
+
+        zero, following = Distributed(strategy="zero"), Distributed(strategy="next")
+        assert refusal(5, distributed=zero) == "This value of distributed.strategy"
+        assert refusal(6, distributed=zero) == ""
+        assert refusal(6, distributed=following) == "This value of distributed.strategy"
+        assert refusal(7, distributed=following) == ""
+        assert refusal(1, precision="fp8") == "precision"
+        assert refusal(6, precision="fp8") == "This value of precision"
 
     def test_the_bytes_of_one_that_sets_nothing_new_are_as_ever(self) -> None:
         # Equal to the defaults, and other objects: identity must not matter.
