@@ -14,12 +14,12 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from datetime import timedelta
 
 import torch
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.group.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.group.device import has_finished
 from distroml.runtime.training.group.process_group import RankGroup
@@ -125,12 +125,12 @@ class DeviceGroup(Group):
     def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work]:
         """As one kernel: one after the other, two ranks that send to each other would wait for ever."""
         line = self._line
-        coalesces = line._get_backend(self._device).supports_coalescing
+        coalesces = torch_compat.backend_of(line, self._device).supports_coalescing
         if coalesces:
-            line._start_coalescing(self._device)
+            torch_compat.start_coalescing(line, self._device)
         works = [line.recv([values], rank, 0) for values, rank in receives]
         works += [line.send([values], rank, 0) for values, rank in sends]
-        return [line._end_coalescing(self._device)] if coalesces else works
+        return [torch_compat.end_coalescing(line, self._device)] if coalesces else works
 
     def _finish(self) -> None:
         if self._device.type == "cuda":
@@ -167,7 +167,9 @@ class DeviceGroup(Group):
         """NCCL needs no copies."""
         self._group.count_parts(copies)
         own = copies.view(self._group.world_size, -1)[0]
-        self._put("all_gather", lambda: self._line._allgather_base(output.view(-1), own))
+        self._put(
+            "all_gather", lambda: torch_compat.all_gather_flat(self._line, output.view(-1), own)
+        )
 
     def all_reduce(self, values: Tensor) -> None:
         """Sum ``values`` in place, in NCCL's own order."""
@@ -196,11 +198,11 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
     torch.cuda.set_device(device)  # each thread has its own
     torch.cuda.empty_cache()  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
-    options = c10d.ProcessGroupNCCL.Options()
-    options._timeout = timedelta(seconds=group.timeout_s)
+    options = torch_compat.nccl_options(group.timeout_s)
     backend = c10d.ProcessGroupNCCL(store, group.rank, group.world_size, options)
     handle = c10d.ProcessGroup(store, group.rank, group.world_size)
-    handle._set_default_backend(c10d.ProcessGroup.BackendType.NCCL)
-    handle._register_backend(torch.device("cuda"), c10d.ProcessGroup.BackendType.NCCL, backend)
+    torch_compat.set_backend(
+        handle, torch.device("cuda"), c10d.ProcessGroup.BackendType.NCCL, backend
+    )
     backend.eager_connect_single_device(device)
     return handle

@@ -23,6 +23,7 @@ import torch.distributed as c10d
 from torch import Tensor
 
 from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.group.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.group.pending import Operation, Pending, PendingMessages, Waiters
 from distroml.runtime.training.group.rendezvous import CollectiveBroken, RendezvousStore
@@ -112,18 +113,13 @@ class RankGroup(Group):
 
     def _build(self) -> None:
         try:
-            options = c10d.ProcessGroupGloo._Options()
-            options._devices = [c10d.ProcessGroupGloo.create_device(hostname=self.host)]
-            options._timeout = timedelta(seconds=self.timeout_s)
-            options._threads = GLOO_THREADS
+            options = torch_compat.gloo_options(self.host, self.timeout_s, GLOO_THREADS)
             backend = c10d.ProcessGroupGloo(self.store, self.rank, self.world_size, options)
             handle = c10d.ProcessGroup(self.store, self.rank, self.world_size)
-            handle._set_default_backend(c10d.ProcessGroup.BackendType.GLOO)
-            handle._register_backend(
-                torch.device("cpu"), c10d.ProcessGroup.BackendType.GLOO, backend
+            torch_compat.set_backend(
+                handle, torch.device("cpu"), c10d.ProcessGroup.BackendType.GLOO, backend
             )
-            handle._set_group_name(GROUP_NAME)
-            backend._set_sequence_number_for_group()
+            torch_compat.set_group_name(handle, GROUP_NAME)
             with self._lock:
                 abandoned = self.broken is not None
                 if not abandoned:
