@@ -1,6 +1,7 @@
 """``python -m bench NAME [--quick] [--json FILE]``: run one benchmark; without a name, list them.
 
-Exit codes: 0 everything was measured (whether or not the aims were met), 1 some part failed, 2 wrong usage.
+Exit codes: 0 everything was measured (whether or not the aims were met), 1 some part failed, 2 wrong usage,
+3 ``compare`` found something worse.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 from rich.console import Console
 
-from bench.table import Report, Row, environment, show, write_json
+from bench.parts import Say
+from bench.processes import Broken
+from bench.table import Report, environment, show, write_json
 
 BENCHMARKS = {
     "spine": "start, submit, steps per second and acknowledged writes, beside plain torchrun",
@@ -39,21 +43,24 @@ BENCHMARKS = {
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "elections": "leader changes that nobody needed while a job trains on all slots",
+    "compare": "COMMIT: the headline figures of this checkout beside those of a commit; names what got worse",
 }
 """Name of the module -> one line on what it measures."""
 
 
-OPTIONS = ("load", "minutes", "peers")
+OPTIONS = ("load", "minutes", "peers", "rounds")
 """Options of single benchmarks; a module names those that it takes in its own ``OPTIONS``."""
 MAX_MINUTES = 24 * 60
+MAX_ROUNDS = 1000
 RESULTS = Path("bench-results")
 PIPE_WIDTH = 140
 """Characters of a line where the output is no terminal."""
+T = TypeVar("T")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """The command line; returns the exit code."""
-    arguments = _parser().parse_args(argv)
+    arguments = _parser().parse_intermixed_args(argv)
     if arguments.name is None:
         print(listing())
         return 0
@@ -70,16 +77,50 @@ def main(argv: Sequence[str] | None = None) -> int:
     if unknown := [name for name in only if name not in parts]:
         print(f"{arguments.name} has the parts {', '.join(parts)}; not {', '.join(unknown)}.", file=sys.stderr)  # fmt: skip
         return 2
+    if arguments.commit is not None and arguments.name != "compare":
+        print(f"{arguments.name} takes no '{arguments.commit}'; parts are named with --only.", file=sys.stderr)  # fmt: skip
+        return 2
+    file = arguments.json or result_file(arguments.name, arguments.quick)
+    if file.is_dir():
+        print(f"{file} is a directory; give --json the name of a file.", file=sys.stderr)
+        return 2
+    console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
     try:
-        report = asyncio.run(_measure(arguments.name, arguments.quick, only, options))
+        if arguments.name == "compare":
+            return _compare(arguments, only, file, console)
+        report = _run(partial(_measure, arguments.name, arguments.quick, only, options))
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("interrupted; everything that was started has been ended", file=sys.stderr)
         return 130
-    file = arguments.json or result_file(arguments.name, arguments.quick)
     write_json(report, file)
-    show(report, Console(width=None if sys.stdout.isatty() else PIPE_WIDTH))
+    show(report, console)
     print(f"written to {file}")
     return 1 if report.failures else 0
+
+
+def _compare(
+    arguments: argparse.Namespace, only: tuple[str, ...], file: Path, console: Console
+) -> int:
+    from bench.compare import command, report, sides, verdict
+
+    try:
+        if not arguments.commit:
+            raise sides.Unusable("Name the commit to compare with: python -m bench compare main")
+        if (arguments.rounds or verdict.MIN_ROUNDS) < verdict.MIN_ROUNDS:
+            raise sides.Unusable(f"A verdict needs --rounds {verdict.MIN_ROUNDS} or more.")
+        commits = sides.commits(arguments.commit)
+        found = _run(
+            partial(command.run, commits, arguments.quick, only=only, rounds=arguments.rounds)
+        )
+    except (sides.Unusable, Broken) as error:
+        print(error, file=sys.stderr)
+        return report.FAILED if isinstance(error, Broken) else 2
+    try:
+        write_json(found, file)
+        print(f"written to {file}")
+    finally:
+        report.show(found, console)
+    return report.exit_code(found)
 
 
 def result_file(name: str, quick: bool) -> Path:
@@ -95,15 +136,22 @@ def listing() -> str:
 
 def _module(name: str) -> ModuleType:
     # A file http.py would hide the standard library's from the scripts that are run from this folder.
-    elsewhere = {"data": "data.parts", "http": "http_reads", "strategies": "strategies.parts"}
+    elsewhere = {
+        "compare": "compare.command",
+        "data": "data.parts",
+        "http": "http_reads",
+        "strategies": "strategies.parts",
+    }
     return importlib.import_module(f"bench.{elsewhere.get(name, name)}")
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Measure beside a peer.")
     parser.add_argument("name", nargs="?", help="which benchmark; without it, they are listed")
+    parser.add_argument("commit", nargs="?", help="compare: the commit that this checkout is held against")  # fmt: skip
     parser.add_argument("--quick", action="store_true", help="fewer and shorter runs")
     parser.add_argument("--only", default="", metavar="PART,...", help="some parts of it")
+    parser.add_argument("--rounds", type=_rounds, metavar="N", help="how often the sides take turns; sizes stay")  # fmt: skip
     parser.add_argument("--load", action="store_true", default=None, help="failover: all cores are busy")  # fmt: skip
     parser.add_argument("--minutes", type=_minutes, metavar="N", help="elections: how long to watch")  # fmt: skip
     parser.add_argument("--peers", type=_python, metavar="PYTHON", help="data: the interpreter that has the peers (default: this one)")  # fmt: skip
@@ -118,6 +166,12 @@ def _minutes(text: str) -> float:
     return minutes
 
 
+def _rounds(text: str) -> int:
+    if not text.isdecimal() or not 0 < int(text) <= MAX_ROUNDS:
+        raise argparse.ArgumentTypeError(f"{text} is no whole number from 1 to {MAX_ROUNDS}")
+    return int(text)
+
+
 def _python(text: str) -> str:
     if (found := shutil.which(text)) is None:
         raise argparse.ArgumentTypeError(
@@ -126,26 +180,30 @@ def _python(text: str) -> str:
     return os.path.abspath(found)  # not resolved: that would leave its environment
 
 
-async def _measure(
-    name: str, quick: bool, only: tuple[str, ...], options: Mapping[str, Any]
-) -> Report:
-    """Run in a temporary directory; SIGTERM ends it as SIGINT does, with everything cleaned up."""
-    task = asyncio.current_task()
-    assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    console = Console(stderr=True)
-    began, started_at = time.monotonic(), datetime.now(UTC)
-    rows: list[Row]
-    failures: list[str]
+def _run(work: Callable[[Path, Say], Awaitable[T]]) -> T:
+    """In a temporary directory; SIGTERM and SIGHUP end it as SIGINT does, with everything cleaned up."""
+    console, began = Console(stderr=True), time.monotonic()
+
+    def say(text: str) -> None:
+        console.print(f"{time.monotonic() - began:6.0f} s  {text}", style="dim", markup=False)
+
+    async def cancellable(place: Path) -> T:
+        task = asyncio.current_task()
+        assert task is not None
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        return await work(place, say)
+
     with tempfile.TemporaryDirectory(prefix="distroml-bench-") as place:
-        facts = environment(Path(place))
-        rows, failures = await _module(name).run(
-            quick,
-            Path(place),
-            lambda text: console.print(f"{time.monotonic() - began:6.0f} s  {text}", style="dim"),
-            only,
-            **options,
-        )
+        return asyncio.run(cancellable(Path(place)))
+
+
+async def _measure(
+    name: str, quick: bool, only: tuple[str, ...], options: Mapping[str, Any], place: Path, say: Say
+) -> Report:
+    began, started_at, facts = time.monotonic(), datetime.now(UTC), environment(place)
+    rows, failures = await _module(name).run(quick, place, say, only, **options)
     with contextlib.suppress(OSError):
         facts["load_1min_after"] = round(os.getloadavg()[0], 2)
     return Report(

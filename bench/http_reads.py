@@ -41,7 +41,9 @@ FULL = Scale(runs=21, seconds=0.4, jobs=1000)
 QUICK = Scale(runs=7, seconds=0.25, jobs=300)
 
 
-class _Server(Struct, frozen=True):
+class Server(Struct, frozen=True):
+    """A process that answers on loopback."""
+
     pid: int
     port: int
 
@@ -65,10 +67,10 @@ async def _measure(bench: Bench[Scale], *, auth: bool) -> list[Row]:
         bench.directory, nodes=1, slots=0, auth=auth, arguments=arguments
     ) as cluster:
         node = cluster.nodes["a"]
-        token, jobs = await _prepare(cluster, bench.scale.jobs)
+        token, jobs = await submit_jobs(cluster, bench.scale.jobs)
         return await _compare(
             bench,
-            _Server(node.pid or 0, urlsplit(node.url).port or 0),
+            Server(node.pid or 0, urlsplit(node.url).port or 0),
             token,
             _Case("/health", ["/health"], AIM, "public: no token is checked" if auth else ""),
             _Case("a job", jobs[:1], AIM, "queued; its answer is kept while it does not change"),
@@ -81,14 +83,14 @@ async def _measure_running(bench: Bench[Scale]) -> list[Row]:
     async with running_jobs(bench.directory, count, *_LIMITS_OUT_OF_REACH) as node:
         paths = [f"/api/jobs/{job_id}" for job_id in node.job_ids]
         case = _Case(f"{count} running jobs in turn", paths, None, "coordinating them counts too")
-        return await _compare(bench, _Server(node.pid, node.port), node.token, case)
+        return await _compare(bench, Server(node.pid, node.port), node.token, case)
 
 
-async def _compare(bench: Bench[Scale], ours: _Server, token: str, *cases: _Case) -> list[Row]:
+async def _compare(bench: Bench[Scale], ours: Server, token: str, *cases: _Case) -> list[Row]:
     how = "with a member's token" if token else "without accounts"
     rows = []
     async with playing("bare_http_process", (), bench.directory / "bare.log") as player:
-        bare = _Server(*await player.ask("serve"))
+        bare = Server(*await player.ask("serve"))
         for case in cases:
             name = f"GET {case.what} {how}"
             bench.say(name)
@@ -103,7 +105,7 @@ async def _compare(bench: Bench[Scale], ours: _Server, token: str, *cases: _Case
     return rows
 
 
-async def _prepare(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
+async def submit_jobs(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]:
     """The token of one project's reader, if the cluster has accounts, and the paths of its jobs.
 
     All jobs but the first have ended, as most have in a cluster that is in use.

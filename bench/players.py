@@ -7,6 +7,7 @@ ends with its standard input, so that none outlives the benchmark.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -30,6 +31,10 @@ class Player:
     def __init__(self, name: str, process: asyncio.subprocess.Process, log_path: Path) -> None:
         self._name, self._process, self._log_path = name, process, log_path
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
     async def ask(self, order: str, timeout_s: float = 30.0, **arguments: Any) -> Any:
         """Give an order and return what came of it.
 
@@ -52,7 +57,9 @@ class Player:
 
 
 @asynccontextmanager
-async def playing(module: str, arguments: Sequence[str], log_path: Path) -> AsyncIterator[Player]:
+async def playing(
+    module: str, arguments: Sequence[str], log_path: Path, environ: Mapping[str, str] | None = None
+) -> AsyncIterator[Player]:
     """The part ``bench.MODULE`` while the context lasts; asked to end, then killed."""
     with log_path.open("ab") as log:
         process = await asyncio.create_subprocess_exec(
@@ -63,6 +70,7 @@ async def playing(module: str, arguments: Sequence[str], log_path: Path) -> Asyn
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=log,
+            env={**os.environ, **(environ or {})},
             limit=LINE_BYTES,
             start_new_session=True,
             preexec_fn=die_with_parent,

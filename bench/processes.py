@@ -188,10 +188,14 @@ def _children(pid: int) -> list[int]:
     found = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError, ValueError):
-            fields = (entry / "stat").read_text().rpartition(")")[2].split()
-            if int(fields[1]) == pid:
+            if parent_of(int(entry.name)) == pid:
                 found.append(int(entry.name))
     return found
+
+
+def parent_of(pid: int) -> int:
+    """0 for a process that has none (proc(5): stat, field 4)."""
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
 def die_with_parent() -> None:

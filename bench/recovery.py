@@ -25,7 +25,7 @@ from bench import goodput as under_fire
 from bench import live_job, throughput, torchft, torchrun
 from bench.live_job import ENDLESS_EPOCHS, PHASES, WORKERS, LiveJob, Recovery, cluster_at
 from bench.parts import Bench, Part, Say, run_parts
-from bench.processes import cpu_s
+from bench.processes import exact_cpu_s
 from bench.table import Aim, Row, Values, alone, compare, median, percentiles
 from bench.workloads import GLOBAL_BATCH, MILLION, TWENTY_FIVE_MILLION, Workload
 from distroml.local_cluster import LocalCluster
@@ -309,18 +309,24 @@ async def _job(bench: Bench[Scale]) -> AsyncIterator[LiveJob]:
         yield job
 
 
+async def agent_shares(cluster: LocalCluster, seconds: float) -> list[float]:
+    """The percent of a core that each agent takes in the next seconds."""
+    pids = [pid for one in cluster.nodes.values() if (pid := one.pid)]
+    before, began = [exact_cpu_s(pid) for pid in pids], time.monotonic()
+    await asyncio.sleep(seconds)
+    after, took_s = [exact_cpu_s(pid) for pid in pids], time.monotonic() - began
+    return [100 * (b - a) / took_s for a, b in zip(before, after, strict=True)]
+
+
 async def _agents(bench: Bench[Scale], cluster: LocalCluster, workload: Workload) -> Row:
     """Processor time of each agent while a job trains and nobody asks anything."""
     bench.say(f"steps: agents beside {workload.name}, {bench.scale.cpu_s:g} s")
     spec = workload.spec(WORKERS, epochs=ENDLESS_EPOCHS)
     async with live_job.training(cluster, spec) as job:
-        pids = [pid for one in cluster.nodes.values() if (pid := one.pid)]
         step, began = (await job.view())["step"], time.monotonic()
-        before = [cpu_s(pid) for pid in pids]
-        await asyncio.sleep(bench.scale.cpu_s)
-        after, took_s = [cpu_s(pid) for pid in pids], time.monotonic() - began
+        shares = await agent_shares(cluster, bench.scale.cpu_s)
+        took_s = time.monotonic() - began
         rate = ((await job.view())["step"] - step) / took_s
-    shares = [100 * (b - a) / took_s for a, b in zip(before, after, strict=True)]
     return alone(
         f"an agent's processor time, {workload.name} parameters",
         shares,

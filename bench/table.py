@@ -202,7 +202,7 @@ def _filesystem(directory: Path) -> str:
     return found[1]
 
 
-def write_json(report: Report, path: Path) -> None:
+def write_json(report: Struct, path: Path) -> None:
     """Write the report, indented; the directory is made."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")

@@ -41,7 +41,7 @@ def read(
         ValueError: the side did not give what the files hold.
     """
     loader = (OURS | PEERS)[side]
-    _import(loader, from_bucket)
+    import_for(loader, from_bucket)
     cpu_s = _clock(node)
     (id_field, text_field), ids, characters = loader.fields, [], 0
     began_s, began_cpu_s = time.perf_counter(), cpu_s()
@@ -76,7 +76,7 @@ def versions() -> dict[str, str]:
     found = {}
     for side, loader in PEERS.items():
         try:
-            _import(loader, from_bucket=True)
+            import_for(loader, from_bucket=True)
         except ImportError as error:
             print(f"{side}: {error}", file=sys.stderr)
         else:
@@ -84,7 +84,8 @@ def versions() -> dict[str, str]:
     return found
 
 
-def _import(loader: Loader, from_bucket: bool) -> None:
+def import_for(loader: Loader, from_bucket: bool) -> None:
+    """What a side needs before its time runs."""
     imported("torch").set_num_threads(1)
     for name in loader.modules + (loader.bucket_modules if from_bucket else ()):
         imported(name)

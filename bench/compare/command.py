@@ -1,0 +1,133 @@
+"""One whole comparison: the sides, then each stage within its share of the time limit."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from bench.compare import datasets, reads, saves, submits, training
+from bench.compare.report import Comparison, Row, row_of, title
+from bench.compare.sides import CHECKOUT, Commits, Side, prepare
+from bench.compare.stage import Scale, Setup, Stage
+from bench.compare.turns import take_turns
+from bench.compare.verdict import MIN_ROUNDS
+from bench.data.samples import Corpus
+from bench.parts import Say
+from bench.table import environment
+from tests.compat.versions import ROOT, package_at
+
+PARTS = ("recovery", "steps", "submit", "read", "save", "data")
+OPTIONS = frozenset({"rounds"})
+STAGES = (reads.STAGE, saves.STAGE, datasets.STAGE, submits.STAGE, training.STAGE)
+"""The short ones first: the time that a stage leaves goes to those after it."""
+LIMIT_S = 540.0
+"""Of all measuring. The last of the ten minutes is for ending what runs."""
+
+FULL = Scale(
+    rounds=10,
+    kills=3,
+    steps_s=2.0,
+    submit_s=1.0,
+    read_s=0.4,
+    read_jobs=300,
+    state_bytes=384 * 2**20,
+    corpus=Corpus(files=4, samples_per_file=8192),
+)
+QUICK = Scale(
+    rounds=4,
+    kills=3,
+    steps_s=1.0,
+    submit_s=0.5,
+    read_s=0.2,
+    read_jobs=50,
+    state_bytes=96 * 2**20,
+    corpus=Corpus(files=4, samples_per_file=2048),
+)
+
+
+async def run(
+    commits: Commits,
+    quick: bool,
+    directory: Path,
+    say: Say,
+    only: tuple[str, ...] = (),
+    rounds: int | None = None,
+) -> Comparison:
+    """All parts, or those named. More ``rounds`` than usual get more time too.
+
+    Raises:
+        Broken: a package does not compile.
+    """
+    began_s, started_at, facts = time.monotonic(), datetime.now(UTC), environment(directory)
+    scale = QUICK if quick else FULL
+    scale = replace(scale, rounds=rounds or scale.rounds)
+    say(title(commits))
+    sides = (
+        prepare(commits.base, package_at(commits.base).path, directory / "old"),
+        prepare(CHECKOUT, ROOT, directory / "new"),
+    )
+    deadline_s = began_s + LIMIT_S * max(1, scale.rounds / FULL.rounds)
+    rows, not_measurable, failures = await measure(
+        STAGES, sides, frozenset(only or PARTS), scale, directory, deadline_s, say
+    )
+    return Comparison(
+        commits=commits,
+        quick=quick,
+        started_at=started_at.isoformat(timespec="seconds"),
+        wall_s=round(time.monotonic() - began_s, 1),
+        environment=facts,
+        rows=sorted(rows, key=lambda row: PARTS.index(row.figure.part)),
+        not_measurable=not_measurable,
+        failures=failures,
+    )
+
+
+async def measure(
+    stages: Sequence[Stage],
+    sides: tuple[Side, Side],
+    parts: frozenset[str],
+    scale: Scale,
+    directory: Path,
+    deadline_s: float,
+    say: Say,
+) -> tuple[list[Row], dict[str, str], dict[str, str]]:
+    """A row for each figure of these parts, the parts that the base does not have, and those that failed."""
+    rows: list[Row] = []
+    not_measurable: dict[str, str] = {}
+    failures: dict[str, str] = {}
+    waiting: list[Stage] = []
+    for stage in stages:
+        figures = tuple(figure for figure in stage.figures if figure.part in parts)
+        if lacking := [module for module in stage.needs if not sides[0].has(module)]:
+            rows += map(row_of, figures)
+            why = f"{sides[0].name} has no {', '.join(lacking)}"
+            not_measurable |= {figure.part: why for figure in figures}
+        elif figures:
+            waiting.append(replace(stage, figures=figures))
+    for number, stage in enumerate(waiting):
+        name = " and ".join(dict.fromkeys(figure.part for figure in stage.figures))
+        share = stage.usual_s / sum(one.usual_s for one in waiting[number:])
+        limit_s, place = share * max(0, deadline_s - time.monotonic()), directory / "stage"
+        setups = [
+            Setup(side=side, scale=scale, parts=parts, directory=place / side.path.name)
+            for side in sides
+        ]
+        for setup in setups:
+            setup.directory.mkdir(parents=True)
+        say(f"{name}: starting")
+        taken = await take_turns(stage, setups, limit_s, lambda text, of=name: say(f"{of}: {text}"))  # type: ignore[misc]
+        shutil.rmtree(place)
+        rows += [row_of(figure, () if taken.error else taken.values) for figure in stage.figures]
+        if taken.error:
+            failures[name] = f"{taken.error}\nRepair that side, or leave this part out with --only."
+        elif len(taken.values) < MIN_ROUNDS:
+            failures[name] = (
+                f"{len(taken.values)} rounds fitted into its {limit_s:.0f} s, and a verdict needs {MIN_ROUNDS}. "
+                "Use a quiet machine, or give it all the time with --only."
+            )
+    return rows, not_measurable, failures

@@ -1,0 +1,77 @@
+"""``recovery`` and ``steps``: the job of ``bench recovery``, anew in each turn. It trains undisturbed, then loses ranks."""
+
+from __future__ import annotations
+
+import random
+import signal
+import statistics
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+
+from bench import live_job, ours
+from bench.compare.stage import Figure, Setup, Stage, Turn, Values, cluster_of
+from bench.live_job import LiveJob
+from bench.processes import Broken, within
+from bench.recovery import agent_shares, endless, signalling
+from bench.table import median
+from distroml.local_cluster import LocalCluster
+
+RECOVERY = Figure("recovery", "kill of a rank to the next step, p50", "s", "lower")
+PHASES = {
+    phase: Figure("recovery", phase.replace("_", " "), "ms", "lower", judged=False)
+    for phase in live_job.PHASES
+}
+STEPS = Figure("steps", f"steps of {live_job.WORKERS} ranks", "1/s", "higher")
+AGENT = Figure("steps", f"CPU time of an agent, mean of {live_job.NODES}", "% of a core", "lower")
+
+
+@asynccontextmanager
+async def _start(setup: Setup) -> AsyncIterator[Turn]:
+    async with cluster_of(
+        setup.side, setup.directory, nodes=live_job.NODES, slots=live_job.SLOTS
+    ) as cluster:
+        await live_job.until_warm(cluster)
+        yield partial(_turn, setup, cluster)
+
+
+async def _turn(setup: Setup, cluster: LocalCluster, number: int) -> Values:
+    # It matters which ranks are on the leader, so both sides have the same one, and the same victims.
+    leader = list(cluster.nodes)[number % len(cluster.nodes)]
+    if await cluster.leader() != leader:
+        async with cluster.client() as client:
+            await client.transfer_leadership(leader)
+    values: Values = {}
+    async with live_job.training(cluster, endless()) as job:
+        setup.side.verify(*(worker["pid"] for worker in (await job.view())["workers"]))
+        if STEPS.part in setup.parts:
+            values |= await _steps(job, setup.scale.steps_s)
+        if RECOVERY.part in setup.parts:
+            kill = signalling(random.Random(number), signal.SIGKILL)
+            found = [await job.recover_from(kill) for _ in range(setup.scale.kills)]
+            values[RECOVERY] = median([one.first_step_s for one in found])
+            for phase, figure in PHASES.items():
+                values[figure] = median([one.phases_ms.get(phase, 0.0) for one in found])
+    return values
+
+
+async def _steps(job: LiveJob, seconds: float) -> Values:
+    """Nobody asks anything meanwhile. The rate is from the ranks' own times: a job's view lags by up to a report."""
+    began = time.time()
+    shares = await agent_shares(job.cluster, seconds)
+    stamps: list[float] = []
+    async with (
+        within(live_job.NEXT_STEP_TIMEOUT_S, f"the steps of job {job.job_id}"),
+        aclosing(ours.steps(job.client, job.job_id)) as events,
+    ):
+        async for event in events:
+            if (at := ours.seconds_of(event["at"])) >= began:
+                stamps.append(at)
+            if len(stamps) > 1 and at >= began + seconds:
+                rate = (len(stamps) - 1) / (at - stamps[0])
+                return {STEPS: rate, AGENT: statistics.fmean(shares)}
+    raise Broken(f"job {job.job_id} ended: {(await job.view())['reason']}")
+
+
+STAGE = Stage(figures=(RECOVERY, *PHASES.values(), STEPS, AGENT), start=_start, usual_s=160)
