@@ -1,4 +1,4 @@
-"""Hugging Face's ``datasets``, where they are installed. All data are made here; nothing is downloaded."""
+"""Hugging Face's ``datasets``, of the extra ``frameworks``. All data are made here; nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.state.seeding import seed_build
 from tests.runtime.training.batches.test_streamed import alone, source_of
 
-datasets = pytest.importorskip("datasets")
 SAMPLES = 20
 
 
 def table() -> Any:
+    import datasets  # here, or each process that collects the tests would load it, and pandas
+
     columns = {"x": [[i, 1.0] for i in range(SAMPLES)], "label": list(range(SAMPLES))}
     return datasets.Dataset.from_dict(columns).with_format("torch")
 
