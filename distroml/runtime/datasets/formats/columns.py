@@ -215,6 +215,8 @@ def numbers_of(column: pa.Array) -> NDArray[Any]:
     bare = pa.Array.from_buffers(
         column.type, len(column), [None, column.buffers()[1]], offset=column.offset
     )
+    if not types.is_boolean(column.type):
+        return np.from_dlpack(bare)  # to_numpy imports pandas, if installed: half a second
     numbers: NDArray[Any] = bare.to_numpy(zero_copy_only=False)
     return numbers
 

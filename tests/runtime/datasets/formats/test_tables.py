@@ -6,6 +6,8 @@ import datetime
 import decimal
 import json
 import struct
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +19,7 @@ import pytest
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats.arrow_framing import blocks_of
+from distroml.runtime.datasets.index import encode
 from tests.runtime.datasets.indexed import index_of, samples_of, types_of
 from tests.runtime.datasets.samples import image_bytes
 
@@ -301,3 +304,25 @@ class TestSavedByHuggingFace:
             index_of(tmp_path)
         assert column_of(tmp_path / "pretrain", "n") == [0]
         assert column_of(tmp_path, "n", include=("holdout/",)) == [1]
+
+
+READER = """
+import pathlib, sys
+from distroml.runtime.datasets.index import decode
+from tests.runtime.datasets.indexed import samples_of
+samples = samples_of(pathlib.Path(sys.argv[1]), decode(sys.stdin.buffer.read()))
+print(len(samples), "pandas" in sys.modules)
+"""
+
+
+def test_a_first_batch_does_not_wait_for_pandas(tmp_path: Path) -> None:
+    """pyarrow imports it where it is installed, as it is beside Hugging Face's ``datasets``."""
+    write_parquet(tmp_path / "one", pa.table({"n": [1], "x": [[0.5]], "text": ["a"]}))
+    done = subprocess.run(
+        [sys.executable, "-c", READER, tmp_path],
+        input=encode(index_of(tmp_path)),
+        stdout=subprocess.PIPE,
+        cwd=Path(__file__).parents[4],
+        check=True,
+    )
+    assert done.stdout == b"1 False\n"
