@@ -13,6 +13,7 @@ from bench.data.samples import GROUP, TEXT_CHARACTERS, Corpus, groups_per_batch
 from bench.data.workload import Scale
 from bench.parts import Bench
 from distroml.local_cluster import LocalCluster
+from tests.bench import patient_node
 from tests.warm.client import warm
 
 CORPUS = Corpus(files=4, samples_per_file=512)
@@ -82,13 +83,13 @@ async def test_a_lost_host_moves_only_what_it_had(bench: Bench[Scale]) -> None:
 async def test_each_hosts_bytes_are_counted_by_epoch(
     bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = warm(environ=fetching.ENVIRON)
+    options = warm(module=patient_node.__name__, environ=fetching.ENVIRON)
     monkeypatch.setattr(fetching, "ENVIRON", options.pop("environ"))
     monkeypatch.setattr(
         fetching, "LocalCluster", lambda at, **rest: LocalCluster(at, **rest, **options)
     )
     first, second, after_loss = await fetching.measure(bench)
-    # Not the aims: where moto is slow to answer, a chunk is asked for again.
-    assert 1 <= first.ours < SCALE.hosts
+    # Not the aims: a share has about twenty chunks here, and neighbours need some of the same.
+    assert 1 <= first.ours < 1.5
     assert second.ours == 0
-    assert 0.5 < after_loss.ours < SCALE.hosts
+    assert 0.5 < after_loss.ours < 1.5
