@@ -6,7 +6,6 @@ for people through a rich console that is imported only then.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
@@ -17,11 +16,12 @@ from cyclopts import App, Parameter
 from msgspec import Struct
 
 from distroml.cli.terminal import json_text, say
-from distroml.client import AsyncClient
 from distroml.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+    from distroml.client import AsyncClient
 
 _T = TypeVar("_T")
 
@@ -47,6 +47,10 @@ class Context(Struct, frozen=True, kw_only=True):
 
     def run(self, work: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
         """Do ``work`` with a client for the nodes that were named."""
+        # Here, since --help and --version would wait for both in vain.
+        import asyncio
+
+        from distroml.client import AsyncClient
 
         async def whole() -> _T:
             async with AsyncClient(self.url, timeout_s=self.timeout_s) as client:

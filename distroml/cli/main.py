@@ -19,10 +19,11 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from distroml import __version__
 from distroml.cli.context import STDIN, Context
 from distroml.cli.terminal import prepare
-from distroml.client.transport import DEFAULT_TIMEOUT_S
 from distroml.errors import DistroMLError, StoreError
 from distroml.printable import printable
 
+DEFAULT_TIMEOUT_S = 30.0
+"""The same as the client's, which is imported only by the commands that use it."""
 EXIT_USAGE = 2
 EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
