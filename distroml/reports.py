@@ -289,6 +289,8 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     unfit: str = ""
     """Why no worker can be started there, such as a package that is missing; empty if no problem is
     known."""
+    torch_warning: str = ""
+    """Why some jobs may fail with the torch that is installed there; empty if no problem is known."""
     workers_since: int = 0
     """The incarnation whose agent spawned workers that still run; 0: they are its own, or none."""
     memory_bytes: int = 0

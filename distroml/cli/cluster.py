@@ -137,8 +137,10 @@ def _reason(row: Json) -> str:
     if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
         # Without a majority nobody can change its status.
         return f"not connected, last heard {age_s:.0f} s ago"
-    unfit = row.get("unfit")  # older nodes do not report this
-    return f"cannot start workers: {unfit}" if unfit else str(row["reason"])
+    unfit, warning = row.get("unfit"), row.get("torch_warning")  # older nodes do not report these
+    if unfit:
+        return f"cannot start workers: {unfit}"
+    return "; ".join(filter(None, (row["reason"], warning)))
 
 
 def _percent(value: float | None) -> str | None:

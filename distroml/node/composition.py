@@ -224,6 +224,7 @@ class Composition:
                 applied_index=lambda: self.replica.state.index,
                 ready=self._warm,
                 unfit=lambda: self.supervisor.unfit,
+                torch_warning=lambda: self.supervisor.torch_warning,
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.comparison.newest,
                 reach=self.doors.reach,

@@ -147,6 +147,7 @@ function nodeCard(node) {
     note(joined(node.slots && used, `incarnation ${node.incarnation}`, `log ${count(node.applied_index)}`)),
     note(alive ? loadOf(node) || "no report yet" : node.reason),
     node.unfit && el("div", { class: "small alert" }, `Cannot start workers: ${node.unfit}`),
+    node.torch_warning && el("div", { class: "small alert" }, node.torch_warning),
   );
 }
 

@@ -42,6 +42,9 @@ class NodeView(Struct, frozen=True, kw_only=True):
     unfit: Annotated[
         str, Meta(description="why no worker can be started there; empty where nothing is known")
     ] = ""
+    torch_warning: Annotated[
+        str, Meta(description="why some jobs may fail with its torch; empty where nothing is known")
+    ] = ""
     draining: bool
     applied_index: int | None
     memory_bytes: MemoryUsed
@@ -189,6 +192,7 @@ def node_views(
                 heartbeat_age_s=round(seen.age_s, 3) if seen else None,
                 ready=report.ready if report else False,
                 unfit=report.unfit if report else "",
+                torch_warning=report.torch_warning if report else "",
                 draining=report.draining if report else node.status is NodeStatus.DRAINING,
                 applied_index=report.applied_index if report else None,
                 memory_bytes=report.memory_bytes if report else None,

@@ -45,6 +45,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     must_reserve: Callable[[], bool] = lambda: False
     """Whether leaders of the first version are to leave this node's slots alone."""
     unfit: Callable[[], str] = lambda: ""
+    torch_warning: Callable[[], str] = lambda: ""
     data_cache_bytes: int = 0
 
 
@@ -141,6 +142,7 @@ class Reporter:
             draining=self.draining,
             ready=self._sources.ready(),
             unfit=self._sources.unfit(),
+            torch_warning=self._sources.torch_warning(),
             workers_since=self._sources.workers_since(),
             memory_bytes=use.memory_bytes,
             memory_limit_bytes=self._capacity.memory_bytes,

@@ -132,6 +132,8 @@ class Spawner:
         self.ready = False
         self.unfit = ""
         """Why the last forkserver never became ready; empty once one does."""
+        self.torch_warning = ""
+        """What the forkserver that became ready last has found wrong with torch."""
 
     @property
     def pid(self) -> int | None:
@@ -298,8 +300,10 @@ class Spawner:
             case Ready(pid=pid, isolation=isolation) if isolation != self._isolation:
                 self._pid = pid
                 self.replace("it was started with other settings for keeping jobs apart")
-            case Ready(pid=pid, level=level):
-                self._pid, self._level = pid, level
+            case Ready(pid=pid, level=level, torch_warning=warning):
+                if warning and warning != self.torch_warning:
+                    _log.warning("some jobs may fail on this node: %s", warning)
+                self._pid, self._level, self.torch_warning = pid, level, warning
                 self.ready, self.unfit = True, ""
                 self._looked.set()
                 self._events.ready()

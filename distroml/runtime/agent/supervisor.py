@@ -203,6 +203,11 @@ class Supervisor:
         return self._spawner.unfit
 
     @property
+    def torch_warning(self) -> str:
+        """Why some jobs may fail with the torch that is installed here; empty if no problem is known."""
+        return self._spawner.torch_warning
+
+    @property
     def forkserver_pid(self) -> int | None:
         """Process id of the warm forkserver, if it runs."""
         return self._spawner.pid

@@ -33,6 +33,8 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
     """The newest level whose specifications it can read (``distroml.levels``)."""
     isolation: str = ""
     """Fingerprint of the settings by which its workers are kept apart; empty: they are not."""
+    torch_warning: str = ""
+    """Which private names its torch lacks, or that it is an untested release, and what to install."""
 
 
 class Unfit(Struct, frozen=True, tag=True, kw_only=True):

@@ -8,9 +8,9 @@ from functools import partial
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.autograd import Variable
 
 from distroml.runtime.elastic.peers import gather
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.compression.feedback import ErrorFeedback
 from distroml.runtime.training.compression.sums import Compressor
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
@@ -59,7 +59,7 @@ class BackwardWatch:
         self._touched.add(index)
         if not self._queued:
             self._queued = True
-            Variable._execution_engine.queue_callback(self._on_end)
+            torch_compat.after_backward(self._on_end)
 
     def _on_end(self) -> None:
         self._queued = False

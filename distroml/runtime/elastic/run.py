@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import struct
 import sys
@@ -27,7 +28,9 @@ from distroml.runtime.elastic.saving import STATE_FILE, Saver
 from distroml.runtime.elastic.state import State
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.telling import count_steps
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.own_generators import GENERATORS
+from distroml.runtime.training.torch_compat import Part
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
@@ -77,6 +80,9 @@ def elastic(
             f"{type(model).__name__} and {type(optimizer).__name__}."
         )
     check_no_process_group()
+    # Only a warning: the script may never come to the names that are missing.
+    if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
+        logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
     given = {"strategy": strategy, "compression": compression}
     options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
+
+from distroml.runtime.training import torch_compat
 
 _POOLING = (
     nn.AdaptiveAvgPool1d,
@@ -34,10 +35,10 @@ def _needs_two(module: nn.Module) -> bool:
         if isinstance(child, _POOLING):
             sizes = child.output_size
             pooled = set(sizes if isinstance(sizes, tuple) else (sizes,)) == {1}
-        elif pooled and isinstance(child, _BatchNorm) and _learns(child):
+        elif pooled and isinstance(child, torch_compat.BatchNorm) and _learns(child):
             return True
     return False
 
 
-def _learns(layer: _BatchNorm) -> bool:
+def _learns(layer: nn.Module) -> bool:
     return layer.training or layer.running_mean is None

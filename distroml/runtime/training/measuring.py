@@ -14,12 +14,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from distroml.runtime.training import modes
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.plain_values import Aside
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of, schedulers_of
+from distroml.runtime.training.torch_compat import NormBase, buffer_table
 
 _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
     (torch.is_grad_enabled, torch.set_grad_enabled),
@@ -64,10 +64,12 @@ def measuring(state: TrainState) -> Iterator[None]:
 class _Statistics:
     """Running statistics of one layer that trains."""
 
-    def __init__(self, layer: _NormBase) -> None:
+    def __init__(self, layer: nn.Module) -> None:
         self._layer = layer
         self._before = {
-            name: buffer.clone() for name, buffer in layer._buffers.items() if buffer is not None
+            name: buffer.clone()
+            for name, buffer in buffer_table(layer).items()
+            if buffer is not None
         }
 
     def put_back(self) -> None:
@@ -76,15 +78,15 @@ class _Statistics:
         if counted is None or not 0 < self._before["num_batches_tracked"] < counted:
             return
         for name, values in self._before.items():
-            buffer = self._layer._buffers[name]
+            buffer = buffer_table(self._layer)[name]
             assert buffer is not None
             buffer.copy_(values)
 
 
-def _moving(model: nn.Module) -> Iterable[_NormBase]:
+def _moving(model: nn.Module) -> Iterable[nn.Module]:
     """Layers whose statistics a forward pass updates unless somebody calls ``eval``."""
     for module in model.modules():
-        if isinstance(module, _NormBase) and module.training and module.track_running_stats:
+        if isinstance(module, NormBase) and module.training and module.track_running_stats:
             yield module
 
 
@@ -111,7 +113,7 @@ def _undo(state: TrainState) -> Callable[[], None]:
 def _release_from_inference(modules: Iterable[nn.Module]) -> None:
     """What a module made under ``torch.inference_mode`` and kept (a mask, a table of positions) cannot be trained with."""
     for module in modules:
-        for place in (module._buffers, vars(module)):
+        for place in (buffer_table(module), vars(module)):
             for name, value in place.items():
                 if isinstance(value, Tensor) and value.is_inference():
                     place[name] = value.clone()

@@ -15,6 +15,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training import torch_compat
 
 Places = tuple[tuple[object, object], ...]
 
@@ -40,7 +41,7 @@ def calls_step(adapter: object, scheduler: object) -> bool:
 def places(scheduler: Any) -> Places:
     """The positions of a scheduler and of its inner schedulers; they change with any ``step``."""
     return tuple(
-        (getattr(one, "_step_count", None), getattr(one, "last_epoch", None))
+        (getattr(one, torch_compat.STEP_COUNT, None), getattr(one, "last_epoch", None))
         for one in _all_in(scheduler)
     )
 
@@ -108,7 +109,7 @@ def _all_in(scheduler: Any) -> Iterator[Any]:
             yield from _all_in(one)
         return
     yield scheduler
-    yield from _all_in(getattr(scheduler, "_schedulers", None))
+    yield from _all_in(getattr(scheduler, torch_compat.INNER_SCHEDULERS, None))
 
 
 def _says_step(code: CodeType, *, of_self: bool) -> bool:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 MAX_CACHE_BYTES = 64 * 1024
 
@@ -128,7 +129,7 @@ class _Buffer:
 
     def present(self) -> Tensor:
         """What is there now."""
-        tensor = self.module._buffers.get(self.name)
+        tensor = buffer_table(self.module).get(self.name)
         if tensor is None or (tensor.dtype, tensor.shape) != (self.first.dtype, self.first.shape):
             if not self.persistent:
                 return self.first
@@ -139,21 +140,21 @@ class _Buffer:
         return tensor
 
     def put(self, values: Tensor) -> None:
-        if not self.persistent and self.present() is self.first is not self.module._buffers.get(
-            self.name
-        ):
+        if not self.persistent and self.present() is self.first is not buffer_table(
+            self.module
+        ).get(self.name):
             return  # a cache that has another shape by now
         self.first.data.copy_(values.view(self.first.shape))
-        self.module._buffers[self.name] = self.first
+        buffer_table(self.module)[self.name] = self.first
 
 
 def buffers_of(modules: Mapping[str, nn.Module]) -> Iterator[_Buffer]:
     """Those that count as running statistics."""
     for prefix, module in modules.items():
-        for name, tensor in module._buffers.items():
+        for name, tensor in buffer_table(module).items():
             if tensor is None or not tensor.nbytes:
                 continue
-            persistent = name not in module._non_persistent_buffers_set
+            persistent = name not in non_persistent_buffers(module)
             if persistent or tensor.nbytes <= MAX_CACHE_BYTES:
                 path = f"{prefix}.{name}" if prefix else name
                 yield _Buffer(module, name, path, persistent, tensor)
@@ -165,7 +166,7 @@ def _has_extra_state(module: nn.Module) -> bool:
 
 def _counts(modules: Mapping[str, nn.Module]) -> list[int]:
     """How many buffers each module has; new ones are noticed by that."""
-    return [len(module._buffers) for module in modules.values()]
+    return list(map(len, map(buffer_table, modules.values())))
 
 
 def _form_of(tensor: Tensor | None) -> str:

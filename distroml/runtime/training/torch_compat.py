@@ -9,21 +9,30 @@ Importing this module loads nothing beyond ``import torch``, and succeeds whiche
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from enum import Enum, auto
 from functools import cache, partial
+from operator import attrgetter, methodcaller
 from pkgutil import resolve_name
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as c10d
-from torch import Tensor
+from torch import Tensor, UntypedStorage, nn
+from torch.autograd.graph import Node
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ChainedScheduler, LambdaLR
+from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
 
 SUPPORTED: Final = "2.13"
 """The release that the tests run with. ``pyproject.toml`` allows no other."""
+_ADVICE: Final = f"DistroML supports torch {SUPPORTED}.x: pip install 'torch=={SUPPORTED}.*'"
 MAX_NAMED: Final = 8
 """Names in one message, which is in every report of the node."""
 
@@ -33,7 +42,17 @@ class Part(Enum):
 
     TRAINING = auto()
     """Every job with an adapter."""
+    SHARDING = auto()
+    """All strategies that cut the state into pieces."""
+    FSDP = auto()
+    MESH = auto()
+    """Tensor and pipeline parallelism."""
+    PIPELINE = auto()
+    CALLBACKS = auto()
+    """``distroml.elastic`` and FSDP."""
     GPUS = auto()
+    SCRIPTS = auto()
+    """Scripts run without these, but a standby process waits in fewer places."""
 
 
 class _Private(NamedTuple):
@@ -70,6 +89,12 @@ def require(*parts: Part) -> None:
         raise DistroMLError(lacks)
 
 
+def warning() -> str:
+    """What a node says of its torch: that it lacks names, or else that it is another release; empty if all is well."""
+    is_supported = torch.__version__.startswith(f"{SUPPORTED}.")
+    return probe() or ("" if is_supported else f"torch {torch.__version__} is untested. {_ADVICE}")
+
+
 def _is_there(private: _Private) -> bool:
     try:
         private.find()
@@ -81,9 +106,6 @@ def _is_there(private: _Private) -> bool:
 def _lacks(names: list[str]) -> str:
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return f"torch {torch.__version__} lacks {', '.join(names[:MAX_NAMED])}{more}. {_ADVICE}"
-
-
-_ADVICE: Final = f"DistroML supports torch {SUPPORTED}.x: pip install 'torch=={SUPPORTED}.*'"
 
 
 # --- the three ways to declare a name ------------------------------------------------------------------------------
@@ -162,3 +184,222 @@ def set_backend(group: c10d.ProcessGroup, device: torch.device, kind: Any, backe
     """Give a group its only backend, as ``init_process_group`` does, but without c10d's global state."""
     _set_default_backend(group, kind)
     _register_backend(group, device, kind, backend)
+
+
+# --- modules -------------------------------------------------------------------------------------------------------
+
+_Table = Callable[[nn.Module], dict[str, Any]]
+"""Gives a module's own table, without those of inner modules and with entries that are None. It may be changed."""
+
+parameter_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._parameters", nn.Module))
+buffer_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._buffers", nn.Module))
+module_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._modules", nn.Module))
+non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter(
+    _attribute(Part.TRAINING, "Module._non_persistent_buffers_set", nn.Module)
+)
+BatchNorm: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_BatchNorm")
+NormBase: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_NormBase")
+"""The base class of all layers that can have running statistics."""
+RESET_PARAMETERS: Final = _attribute(
+    Part.SHARDING, "MultiheadAttention._reset_parameters", lambda: nn.MultiheadAttention
+)
+"""What some of torch's layers call ``reset_parameters``."""
+
+import_compiler = _late(Part.TRAINING, "torch._dynamo:")
+"""The first optimizer of a process would do that, and it takes seconds."""
+
+
+def _compiled_module() -> object:
+    """Has the attributes that the wrapper's constructor names. A real one would have the compiler patch torch's classes."""
+    names = import_compiler().OptimizedModule.__init__.__code__.co_names
+    return SimpleNamespace(**dict.fromkeys(names))
+
+
+COMPILED: Final = _attribute(Part.TRAINING, "OptimizedModule._orig_mod", _compiled_module) + "."
+"""What ``torch.compile`` puts into the names of a model's parts."""
+
+
+# --- tensors and their memory --------------------------------------------------------------------------------------
+
+VERSION: Final = _attribute(Part.TRAINING, "Tensor._version", lambda: Tensor)
+version_of: Callable[[Tensor], int] = attrgetter(VERSION)
+"""Counts changes in place."""
+base_of: Callable[[Tensor], Tensor | None] = attrgetter(
+    _attribute(Part.FSDP, "Tensor._base", lambda: Tensor)
+)
+"""The tensor that it is a view of."""
+backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(
+    _attribute(Part.MESH, "Tensor._backward_hooks", lambda: Tensor)
+)
+storage_id: Callable[[UntypedStorage], int] = attrgetter(
+    _attribute(Part.TRAINING, "UntypedStorage._cdata", lambda: UntypedStorage)
+)
+storage_use_count: Callable[[int], int] = _object(Part.TRAINING, "torch._C:_storage_Use_Count")
+"""Takes a ``storage_id``."""
+has_storage: Callable[[Tensor], bool] = _object(Part.SHARDING, "torch._C:_has_storage")
+swap_memory: Callable[[UntypedStorage, UntypedStorage], None] = _object(
+    Part.FSDP, "torch:UntypedStorage._swap_data_ptr_"
+)
+foreach_copy: Callable[[Sequence[Tensor], Sequence[Tensor]], object] = _object(
+    Part.SHARDING, "torch:_foreach_copy_"
+)
+FOREACH_ZERO: Final[object] = _object(Part.SHARDING, "torch:ops.aten._foreach_zero_.default")
+
+
+# --- subclasses of Tensor, and modes -------------------------------------------------------------------------------
+
+make_subclass: Callable[..., Any] = _object(Part.SHARDING, "torch:Tensor._make_subclass")
+make_wrapper_subclass: Callable[..., Any] = _object(
+    Part.SHARDING, "torch:Tensor._make_wrapper_subclass"
+)
+is_wrapper_subclass: Callable[[object], bool] = _object(
+    Part.TRAINING, "torch.utils._python_dispatch:is_traceable_wrapper_subclass"
+)
+NO_TORCH_FUNCTION: Final = _object(Part.SHARDING, "torch._C:_disabled_torch_function_impl")
+"""The ``__torch_function__`` of a subclass that only has ``__torch_dispatch__``."""
+DisableTorchFunctionSubclass: Callable[[], AbstractContextManager[None]] = _object(
+    Part.SHARDING, "torch._C:DisableTorchFunctionSubclass"
+)
+TorchDispatchMode = _object(Part.MESH, "torch.utils._python_dispatch:TorchDispatchMode")
+tree_leaves: Callable[[Any], list[Any]] = _object(Part.SHARDING, "torch.utils._pytree:tree_leaves")
+tree_map_only: Callable[..., Any] = _object(Part.SHARDING, "torch.utils._pytree:tree_map_only")
+
+
+# --- autograd ------------------------------------------------------------------------------------------------------
+
+
+def _node() -> object:
+    with torch.enable_grad():
+        return torch.zeros((), device="cpu", requires_grad=True).neg().grad_fn
+
+
+node_number: Callable[[Node], int] = methodcaller(_attribute(Part.FSDP, "Node._sequence_nr", _node))
+next_node_number: Callable[[], int] = _object(Part.FSDP, "torch.autograd:_get_sequence_nr")
+"""That of the next node that this thread makes."""
+current_backward_id: Callable[[], int] = _object(Part.FSDP, "torch._C:_current_graph_task_id")
+"""-1 unless this thread is within a backward pass."""
+after_backward: Callable[[Callable[[], None]], None] = _object(
+    Part.CALLBACKS, "torch.autograd:Variable._execution_engine.queue_callback"
+)
+"""Has a function called when the present backward pass ends."""
+
+
+# --- optimizers, schedulers and loaders ----------------------------------------------------------------------------
+
+
+def _optimizer() -> Optimizer:
+    class Example(Optimizer):
+        """Of its own class, since the constructor patches ``step`` in the class."""
+
+    return Example([torch.zeros((), device="cpu")], {"lr": 1.0})
+
+
+def _scheduler() -> LambdaLR:
+    return LambdaLR(_optimizer(), lambda _: 1.0)
+
+
+STEP_PRE_HOOKS: Final = _attribute(Part.SHARDING, "Optimizer._optimizer_step_pre_hooks", _optimizer)
+HOOKS_SUFFIX: Final = STEP_PRE_HOOKS[STEP_PRE_HOOKS.rindex("_") :]
+"""How the names of all tables of hooks in an optimizer end."""
+step_post_hooks: Callable[[Optimizer], OrderedDict[int, Any]] = attrgetter(
+    _attribute(Part.SHARDING, "Optimizer._optimizer_step_post_hooks", _optimizer)
+)
+STEP_COUNT: Final = _attribute(Part.TRAINING, "LRScheduler._step_count", _scheduler)
+INNER_SCHEDULERS: Final = _attribute(
+    Part.TRAINING, "ChainedScheduler._schedulers", lambda: ChainedScheduler([_scheduler()])
+)
+scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
+    _attribute(
+        Part.TRAINING, "GradScaler._per_optimizer_states", lambda: torch.amp.GradScaler("cpu")
+    )
+)
+"""What each optimizer has done since the last ``update``."""
+LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
+"""Holds the processes of a loader with ``persistent_workers``."""
+
+
+# --- pipelines -----------------------------------------------------------------------------------------------------
+
+_PIPELINING = "torch.distributed.pipelining"
+_inputs_half = _late(Part.PIPELINE, f"{_PIPELINING}._backward:stage_backward_input")
+_weights_half = _late(Part.PIPELINE, f"{_PIPELINING}._backward:stage_backward_weight")
+
+
+def backward_to_inputs(
+    outputs: list[Tensor], gradients: list[Tensor], inputs: list[Tensor], weights: Iterable[Any]
+) -> list[dict[str, Any]]:
+    """The first half of a backward pass; it detaches ``outputs``. Returns what the second half begins with."""
+    return _inputs_half()(outputs, gradients, inputs, iter(weights))[1]
+
+
+def backward_to_weights(weights: Iterable[Any], groups: list[dict[str, Any]]) -> None:
+    """The second half."""
+    _weights_half()(iter(weights), groups)
+
+
+def check_halves() -> None:
+    """Raises unless the two halves still do what is expected of them.
+
+    It is no part of ``probe``: a process that has run a backward pass cannot fork workers that use GPUs.
+    """
+    inputs, weight = (torch.tensor([value], requires_grad=True) for value in (2.0, 3.0))
+    groups = backward_to_inputs([(inputs * weight).clone()], [torch.ones(1)], [inputs], [weight])
+    is_first_right = inputs.grad == weight and all("intermediates" in one for one in groups)
+    backward_to_weights([weight], groups)
+    if not (is_first_right and weight.grad == inputs):
+        raise ValueError("a backward pass in two halves gives wrong gradients")
+
+
+def _schedule(name: str, stages_each: int, positions: int, micro_batches: int) -> Any:
+    """Torch's schedule of that name, for stages that are only an outline."""
+    stage = SimpleNamespace(
+        num_stages=positions * stages_each, group_size=positions, group_rank=0, submod=None
+    )
+    kind = resolve_name(f"{_PIPELINING}:{name}")
+    return kind(stage if stages_each == 1 else [stage] * stages_each, micro_batches)
+
+
+def _action() -> object:
+    return next(filter(None, _order_of(_gpipe())[0]))
+
+
+# These have no underscore, but torch does not document them.
+_gpipe = partial(_schedule, "ScheduleGPipe", 1, 2, 2)
+_order_of = attrgetter(_attribute(Part.PIPELINE, "ScheduleGPipe.pipeline_order", _gpipe))
+_computes = attrgetter(_attribute(Part.PIPELINE, "pipelining._Action.is_compute_op", _action))
+_kind_of = attrgetter(_attribute(Part.PIPELINE, "pipelining._Action.computation_type", _action))
+_stage_of = attrgetter(_attribute(Part.PIPELINE, "pipelining._Action.stage_index", _action))
+
+
+def schedule_orders(
+    name: str, stages_each: int, positions: int, micro_batches: int
+) -> list[list[tuple[str, int]]]:
+    """What each position computes under one of torch's schedules, in order: the letter of a pass, and its stage."""
+    table = _order_of(_schedule(name, stages_each, positions, micro_batches))
+    return [
+        [(_kind_of(one).value, _stage_of(one)) for one in table[position] if one and _computes(one)]
+        for position in range(positions)
+    ]
+
+
+@contextmanager
+def trying_pipelining(schedule: str) -> Iterator[None]:
+    """Around the first use of a schedule: raises ``DistroMLError`` for whatever goes wrong in it."""
+    try:
+        yield
+    except Exception as error:
+        raise DistroMLError(
+            f"The schedule {schedule} uses private parts of {_PIPELINING}, which differ in torch "
+            f"{torch.__version__} ({type(error).__name__}: {error}). Install torch {SUPPORTED}, or try another "
+            "distributed.schedule."
+        ) from error
+
+
+# --- in a script's own interpreter ---------------------------------------------------------------------------------
+
+# ``runtime/script/inside`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
+# and wraps those that it finds. They stand here for the probe, and a test keeps both places alike.
+_late(Part.SCRIPTS, "torch.autograd:_engine_run_backward")
+_late(Part.SCRIPTS, "torch.cuda:_lazy_init")
+_late(Part.SCRIPTS, "torch.distributed.rendezvous:_create_c10d_store")
+_late(Part.SCRIPTS, "torch.jit._script:RecursiveScriptModule.save")

@@ -56,13 +56,17 @@ class Forkserver:
     Args:
         agent: connected stream socket to the agent.
         listener: where the next agent connects; without it everything ends with the first agent.
-        isolation: see ``Ready``.
+        isolation, torch_warning: see ``Ready``.
     """
 
     def __init__(
-        self, agent: socket.socket, listener: socket.socket | None = None, isolation: str = ""
+        self,
+        agent: socket.socket,
+        listener: socket.socket | None = None,
+        isolation: str = "",
+        torch_warning: str = "",
     ) -> None:
-        self._isolation = isolation
+        self._isolation, self._torch_warning = isolation, torch_warning
         self._agent: socket.socket | None = agent
         self._listener = listener
         self._frames: FrameReader[Spawn | Close] = FrameReader(Spawn | Close)
@@ -111,7 +115,14 @@ class Forkserver:
         self._selector.register(agent, selectors.EVENT_READ)
         self._unsent.extend(encode_frame(worker) for worker in self._workers.values())
         self._unsent.extend(ended)
-        self._send(Ready(pid=self._pid, level=levels.NEWEST, isolation=self._isolation))
+        self._send(
+            Ready(
+                pid=self._pid,
+                level=levels.NEWEST,
+                isolation=self._isolation,
+                torch_warning=self._torch_warning,
+            )
+        )
 
     def _accept(self) -> None:
         assert self._listener is not None  # it is selected only if it exists
@@ -299,7 +310,7 @@ def main() -> NoReturn:
         os.setsid()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        preload()
+        torch_warning = preload()
     except BaseException as error:
         with contextlib.suppress(OSError):
             agent.sendall(encode_frame(Unfit(reason=why_unfit(error))))
@@ -308,7 +319,8 @@ def main() -> NoReturn:
     gc.freeze()  # keeps the collector from touching, and so copying, the pages shared with workers
     if _is_gone(agent):
         sys.exit(0)  # a new agent has its own forkserver by now, which owns the socket
-    Forkserver(agent, _listen(given.listen) if given.listen else None, given.isolation).run()
+    listener = _listen(given.listen) if given.listen else None
+    Forkserver(agent, listener, given.isolation, torch_warning).run()
 
 
 if __name__ == "__main__":

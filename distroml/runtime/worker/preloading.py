@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 
 from distroml.lacking import advice
@@ -11,24 +12,28 @@ MAX_REASON_BYTES = 300
 """Kept short, because it is in every report of the node."""
 
 
-def preload() -> None:
-    """Import everything a worker needs, so that its first step does not wait for an import, nor finds a broken one."""
-    # Named singly: torch imports these on first use only (optimizers reach for _dynamo).
+def preload() -> str:
+    """Import everything a worker needs, so that its first step does not wait for an import, nor finds a broken one.
+
+    Returns what is wrong with the installed torch, if anything. That does not make the node unfit: scripts need hardly any of
+    torch's private names, and only the jobs that need a missing one fail.
+    """
     import torch
-    import torch._dynamo
-    import torch.distributed
-    import torch.optim
-    import torch.utils.data
     import zstandard  # noqa: F401
 
     import distroml.runtime.script.entry
     import distroml.runtime.worker.entry  # noqa: F401
+    from distroml.runtime.training import torch_compat
     from distroml.runtime.training.strategies.choosing import preload_strategies
 
+    torch_compat.import_compiler()
     preload_strategies()
     torch.set_num_threads(1)
+    # Workers inherit what the probe has found, and what it has imported: torch.distributed.pipelining.
+    warning = torch_compat.warning()
     torch.manual_seed(0)
     disown_finalizers()
+    return warning
 
 
 def disown_finalizers() -> None:
@@ -42,4 +47,8 @@ def disown_finalizers() -> None:
 
 def why_unfit(error: BaseException) -> str:
     """A one-line explanation of an error from ``preload``."""
-    return advice(error) or clip(" ".join(summary_of(error).split()), MAX_REASON_BYTES)
+    reason = advice(error) or clip(" ".join(summary_of(error).split()), MAX_REASON_BYTES)
+    # Not imported here: its import may be the one that failed.
+    torch_compat = sys.modules.get("distroml.runtime.training.torch_compat")
+    warning = torch_compat.warning() if torch_compat else ""
+    return f"{reason}; {warning}" if warning else reason

@@ -12,6 +12,7 @@ from torch.utils.data import BatchSampler
 from distroml.errors import DistroMLError
 from distroml.reports import DataCursor
 from distroml.runtime.data.epochs import EpochEnds
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.state.own_generators import OwnGenerators
 from distroml.runtime.training.state.seeding import seed_all
@@ -219,7 +220,7 @@ def _tell_epoch(loader: Any, epoch: int) -> None:
         if callable(set_epoch := getattr(part, "set_epoch", None)):
             set_epoch(epoch)
     if getattr(loader, "persistent_workers", False):
-        loader._iterator = None
+        setattr(loader, torch_compat.LOADER_ITERATOR, None)
 
 
 def _without_short_last(batches: Iterator[Any], full: int) -> Iterator[Any]:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.decoupled.pushes import Clip, Push, Update, refusal
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.sharded.cutting import balanced
@@ -159,7 +160,7 @@ def _take_over(optimizer: Optimizer, twins: Mapping[int, nn.Parameter]) -> Optim
     other, copied = object.__new__(type(optimizer)), dict(twins)
     for name, value in vars(optimizer).items():
         if name != "step":
-            is_hooks = name.endswith("_hooks")
+            is_hooks = name.endswith(torch_compat.HOOKS_SUFFIX)
             vars(other)[name] = type(value)() if is_hooks else copy.deepcopy(value, copied)
     optimizer.state.clear()
     return other
@@ -168,7 +169,7 @@ def _take_over(optimizer: Optimizer, twins: Mapping[int, nn.Parameter]) -> Optim
 def _module_of(parameters: Mapping[str, nn.Parameter]) -> nn.Module:
     """A module with nothing but these parameters, which are given by their names in a checkpoint."""
     module = nn.Module()
-    module._parameters.update(
+    torch_compat.parameter_table(module).update(
         {name.removeprefix(MODEL_PREFIX): one for name, one in parameters.items()}
     )
     return module

@@ -11,9 +11,10 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 from torch.autograd.graph import Node
+
+from distroml.runtime.training.torch_compat import base_of, current_backward_id, node_number
 
 
 @dataclass
@@ -29,8 +30,9 @@ class Call:
         """For backward passes that ``hook_graph`` does not see, such as ``torch.autograd.grad``."""
         for output in outputs:
             # A view that is changed in place loses its own node.
-            for tensor in (output,) if output._base is None else (output, output._base):
-                if tensor.grad_fn is not None and _number_of(tensor.grad_fn) in self.numbers:
+            base = base_of(output)
+            for tensor in (output,) if base is None else (output, base):
+                if tensor.grad_fn is not None and node_number(tensor.grad_fn) in self.numbers:
                     tensor.grad_fn.register_prehook(self.gather)
 
     def surround(self, nodes: Sequence[Node]) -> None:
@@ -48,30 +50,16 @@ class Call:
 
 def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
     """Prepare the backward pass of a loss."""
-    nodes = sorted(_nodes_behind(loss), key=_number_of)
-    numbers = [_number_of(node) for node in nodes]
+    nodes = sorted(_nodes_behind(loss), key=node_number)
+    numbers = [node_number(node) for node in nodes]
     for call in calls:
         first, end = (bisect_left(numbers, at) for at in (call.numbers.start, call.numbers.stop))
         call.surround(nodes[first:end])
 
 
-def next_number() -> int:
-    """That of the next node that this thread makes."""
-    return int(torch.autograd._get_sequence_nr())
-
-
 def in_backward() -> bool:
     """Whether this thread is within a backward pass."""
-    return torch._C._current_graph_task_id() != -1
-
-
-def after_backward(function: Callable[[], None]) -> None:
-    """Call it when the present backward pass ends."""
-    torch.autograd.Variable._execution_engine.queue_callback(function)
-
-
-def _number_of(node: Node) -> int:
-    return node._sequence_nr()
+    return current_backward_id() != -1
 
 
 def _nodes_behind(loss: Tensor) -> set[Node]:

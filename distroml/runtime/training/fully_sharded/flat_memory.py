@@ -12,6 +12,8 @@ from itertools import accumulate
 import torch
 from torch import Tensor, UntypedStorage
 
+from distroml.runtime.training import torch_compat
+
 ALIGNMENT_BYTES = 512
 """As torch's allocators place tensors: kernels may add up in another order at other addresses."""
 MAX_SPARES = 2
@@ -32,7 +34,7 @@ class Pool:
     def lend(self, empty: UntypedStorage, size_bytes: int) -> None:
         """Give a storage at least so much memory."""
         if self._spares:
-            empty._swap_data_ptr_(self._spares.pop())
+            torch_compat.swap_memory(empty, self._spares.pop())
         if empty.nbytes() < size_bytes:
             empty.resize_(0)  # so that nothing is copied
             empty.resize_(size_bytes)
@@ -41,7 +43,7 @@ class Pool:
         """Leave a storage without memory."""
         if self.device.type == "cpu":  # torch has a pool of its own for GPUs
             self._spares.append(UntypedStorage(0))
-            storage._swap_data_ptr_(self._spares[-1])
+            torch_compat.swap_memory(storage, self._spares[-1])
         storage.resize_(0)
 
 
@@ -74,6 +76,6 @@ class FlatMemory:
 
     def contains(self, value: object) -> bool:
         """Whether it is a tensor that ``free`` would leave without elements."""
-        if not isinstance(value, Tensor) or not torch._C._has_storage(value):
+        if not isinstance(value, Tensor) or not torch_compat.has_storage(value):
             return False
         return value.untyped_storage() is self._storage

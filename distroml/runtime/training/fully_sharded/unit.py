@@ -11,20 +11,24 @@ from typing import Any, ClassVar, NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.console import say
 from distroml.runtime.training.fully_sharded.calls import (
     Call,
-    after_backward,
     in_backward,
-    next_number,
 )
 from distroml.runtime.training.fully_sharded.flat_memory import FlatMemory, Pool
 from distroml.runtime.training.sharded.guards import uses_values
 from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import hollow
+from distroml.runtime.training.torch_compat import (
+    DisableTorchFunctionSubclass,
+    after_backward,
+    next_node_number,
+    tree_leaves,
+    tree_map_only,
+)
 
 Fetch = Callable[[Mapping[str, Tensor]], None]
 """Writes a unit's whole parameters into tensors of their names."""
@@ -141,14 +145,14 @@ class ModuleUnit(Unit):
     def _forward(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_pinned:
             return self._inner(*args, **kwargs)
-        was_gathered, first = self._memory.is_allocated, next_number()
+        was_gathered, first = self._memory.is_allocated, next_node_number()
         try:
             self._gather()
             outputs = self._lasting(self._inner(*args, **kwargs))
             if not in_backward():
                 self._check_unchanged()
         finally:
-            call = Call(range(first, next_number()), self._gather_for_backward, self._free)
+            call = Call(range(first, next_node_number()), self._gather_for_backward, self._free)
             gradients_come_next = in_backward() and call.numbers  # it was recomputed
             if not was_gathered and not gradients_come_next:
                 self._free()
@@ -203,5 +207,5 @@ class _Absent(nn.Parameter):
         if uses_values(function) or function is Tensor.data_ptr:
             cls.unit.used_outside()
             return function(*args, **kwargs or {})
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return function(*args, **kwargs or {})

@@ -12,6 +12,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
+from distroml.runtime.training.torch_compat import storage_id, storage_use_count
+
 BUCKET_BYTES = 25 * 1024 * 1024
 """all_to_all is as fast as all-reduce up to this size and falls behind above it."""
 FIRST_BUCKET_BYTES = 1024 * 1024
@@ -73,7 +75,7 @@ class Bucket:
     def _count_references(self) -> list[int]:
         """Number of references to the tensors that became gradients, and to their memory."""
         storage = self.rows.untyped_storage()
-        uses: int = torch._C._storage_Use_Count(storage._cdata)
+        uses = storage_use_count(storage_id(storage))
         return [uses, *map(sys.getrefcount, self._sums)]
 
     @property

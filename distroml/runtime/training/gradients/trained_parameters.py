@@ -11,7 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-_is_trained, _version = attrgetter("requires_grad"), attrgetter("_version")
+from distroml.runtime.training.torch_compat import module_table, parameter_table, version_of
+
+_is_trained = attrgetter("requires_grad")
 
 
 class TrainedParameters:
@@ -49,7 +51,7 @@ class TrainedParameters:
     def versions(self) -> list[int]:
         """Differs once any parameter was changed in place or given other memory; fused optimizers do not count."""
         addresses = () if self.memory_moves else map(Tensor.data_ptr, self.all)
-        return [*map(_version, self.all), *addresses]
+        return [*map(version_of, self.all), *addresses]
 
     def fingerprint(self) -> int:
         """53 bits that are equal on ranks with the same values, and else hardly ever."""
@@ -76,7 +78,9 @@ class TrainedParameters:
             self.all = list(named)
         self._flags = list(map(_is_trained, self.all))
         self._tables = [
-            table for one in self.modules.values() for table in (one._parameters, one._modules)
+            table
+            for one in self.modules.values()
+            for table in (parameter_table(one), module_table(one))
         ]
         self._found = self._look()
         trained = {one: name for one, name in named.items() if one.requires_grad}

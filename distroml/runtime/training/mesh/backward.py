@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed import pipelining
+
+from distroml.runtime.training.torch_compat import backward_to_inputs, backward_to_weights
 
 
 class Backward:
@@ -29,9 +30,7 @@ class Backward:
             return
         # Clones, since torch detaches them.
         roots, gradients = [root.clone() for root in self._roots], list(self._roots.values())
-        _, groups = pipelining._backward.stage_backward_input(
-            roots, gradients, inputs, iter(weights)
-        )
+        groups = backward_to_inputs(roots, gradients, inputs, weights)
         # Torch's second half would miss weights on the way to an output that no input leads to, and can count those
         # twice that are used in several places. Then ours begins at the outputs again.
         is_simple = all(len(one["intermediates"]) == 1 and "grads" in one for one in groups)
@@ -41,17 +40,6 @@ class Backward:
     def finish(self, weights: Sequence[Any]) -> None:
         """The second half, or all of it."""
         if self._groups is not None:
-            pipelining._backward.stage_backward_weight(iter(weights), self._groups)
+            backward_to_weights(weights, self._groups)
         elif self._roots:
             torch.autograd.backward(list(self._roots), list(self._roots.values()))
-
-
-def check_halves() -> None:
-    """Raises unless torch's private functions for the two halves still do what is expected of them."""
-    inputs, weight = (torch.tensor([value], requires_grad=True) for value in (2.0, 3.0))
-    backward = Backward([inputs * weight], [torch.ones(1)])
-    backward.to_inputs([inputs], [weight])
-    is_first_right = inputs.grad == weight
-    backward.finish([weight])
-    if not (is_first_right and weight.grad == inputs):
-        raise ValueError("a backward pass in two halves gives wrong gradients")

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.statistics import buffers_of
+from distroml.runtime.training.torch_compat import buffer_table
 
 
 class Buffers:
@@ -27,7 +28,7 @@ class Buffers:
         """Let a pass go on from the ``changed`` values, and add its own changes to them."""
         copies = {one.first: changed.get(one.path, one.first).clone() for one in self._all.values()}
         for one in self._all.values():
-            one.module._buffers[one.name] = copies[one.first]
+            buffer_table(one.module)[one.name] = copies[one.first]
         try:
             yield
         finally:
@@ -38,7 +39,7 @@ class Buffers:
                     continue
                 if path in changed or not _is_same(present, one.first):
                     changed[path] = present.detach()
-                one.module._buffers[one.name] = one.first
+                buffer_table(one.module)[one.name] = one.first
 
     def values(self) -> dict[str, Tensor]:
         return {path: one.present() for path, one in self._all.items()}

@@ -14,8 +14,6 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.console import say
@@ -25,6 +23,12 @@ from distroml.runtime.training.mesh.packing import cloned, flatten
 from distroml.runtime.training.mesh.stages import Stage
 from distroml.runtime.training.mesh.stand_ins import standing_in
 from distroml.runtime.training.metrics import as_metrics
+from distroml.runtime.training.torch_compat import (
+    TorchDispatchMode,
+    buffer_table,
+    tree_leaves,
+    tree_map_only,
+)
 
 TrainStep = Callable[[Callable[..., None]], None]
 """Runs ``train_step`` with this in place of ``dist.backward``; same batch and seed each time."""
@@ -171,7 +175,7 @@ class _Tracker(TorchDispatchMode):
         places = (
             "'" + f"{path}.{name}".lstrip(".") + "'"
             for path, module in self._model.named_modules()
-            for name, value in (module._buffers | vars(module)).items()
+            for name, value in (buffer_table(module) | vars(module)).items()
             if any(one.untyped_storage() is storage for one in _tensors(value))
         )
         user = "train_step or the loss" if self._stage is None else "A later stage of the pipeline"

@@ -6,12 +6,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.sharded.guards import uses_values
+from distroml.runtime.training.torch_compat import DisableTorchFunctionSubclass, tree_leaves
 
 
 def elsewhere(name: str) -> type[nn.Parameter]:
@@ -31,7 +30,7 @@ class _Elsewhere(nn.Parameter):
                 "have its values. Call the model itself, not a part of it. Each layer of pipeline_layers must have all that it "
                 "uses among its modules, and those of tensor_plan must be called. Or use the strategy zero."
             )
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return func(*args, **kwargs or {})
 
 

@@ -23,6 +23,7 @@ from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.sharded.transport import Delivery, Shipment, Transport
 from distroml.runtime.training.state.hollow import fill
 from distroml.runtime.training.strategies.strategy import Seat
+from distroml.runtime.training.torch_compat import version_of
 
 
 class LocalStages:
@@ -75,7 +76,7 @@ class LocalStages:
                 slices.setdefault(weight.parameter, {})[weight.tensor_slice] = leaf
         line, axis = self.group.on(self._pieces.device), self.split.tensor_axis
         with with_classes(usable), axis.computing(line, team.ranks_of(stage), slices):
-            versions = {weight: leaf._version for weight, leaf in leaves.items()}
+            versions = {weight: version_of(leaf) for weight, leaf in leaves.items()}
             try:
                 yield leaves
             except RuntimeError:
@@ -84,7 +85,7 @@ class LocalStages:
             finally:
                 for weight, leaf in leaves.items():
                     leaf.grad = None
-                    if leaf._version != versions[weight]:
+                    if version_of(leaf) != versions[weight]:
                         raise _changed_early(weight.name)
 
     def forward(self, stage: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -10,16 +10,10 @@ from __future__ import annotations
 from collections import Counter, deque
 from enum import StrEnum
 from itertools import product
-from types import SimpleNamespace
 from typing import NamedTuple
 
-import torch
-from torch.distributed import pipelining
+from distroml.runtime.training import torch_compat
 
-from distroml.errors import DistroMLError
-from distroml.runtime.training.mesh.backward import check_halves
-
-TESTED_TORCH = "2.13"
 _SCHEDULES = {
     "gpipe": ("ScheduleGPipe", 1),
     "1f1b": ("Schedule1F1B", 1),
@@ -70,19 +64,13 @@ def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action,
         work = product(range(micro_batches), _WHOLE)
         return {Action(kind, 0, one): turn for turn, (one, kind) in enumerate(work)}
     stages = stage_count(schedule, positions)
-    try:
+    with torch_compat.trying_pipelining(schedule):
         turns = _merged(_orders(schedule, positions, micro_batches), stages)
         kinds = _WHOLE if Action(Kind.BACKWARD, 0, 0) in turns else _IN_HALVES
         if turns.keys() != set(product(kinds, range(stages), range(micro_batches))):
             raise ValueError("its table does not have each pass once")
         if kinds is _IN_HALVES:
-            check_halves()
-    except Exception as error:
-        raise DistroMLError(
-            f"The schedule {schedule} uses private parts of torch.distributed.pipelining, which differ in torch "
-            f"{torch.__version__} ({type(error).__name__}: {error}). Install torch {TESTED_TORCH}, or try another "
-            "distributed.schedule."
-        ) from error
+            torch_compat.check_halves()
     return turns
 
 
@@ -101,20 +89,15 @@ def _merged(waiting: list[deque[Action]], stages: int) -> dict[Action, int]:
 def _orders(schedule: str, positions: int, micro_batches: int) -> list[deque[Action]]:
     """The actions of each position, as torch orders them."""
     name, each = _SCHEDULES[schedule]
-    torch_class = getattr(pipelining, name)
-    outline = SimpleNamespace(
-        num_stages=positions * each, group_size=positions, group_rank=0, submod=None
-    )
-    table = torch_class(outline if each == 1 else [outline] * each, micro_batches).pipeline_order
+    table = torch_compat.schedule_orders(name, each, positions, micro_batches)
     orders: list[deque[Action]] = [deque() for _ in range(positions)]
     # Counted here: torch's table of 1F1B numbers the last stage's forward passes from 1.
     taken: Counter[tuple[Kind, int]] = Counter()
     for position, order in enumerate(orders):
-        for entry in table[position]:
-            if entry is not None and entry.is_compute_op:
-                work = Kind(entry.computation_type.value), entry.stage_index
-                order.append(Action(*work, taken[work]))
-                taken[work] += 1
+        for letter, stage in table[position]:
+            work = Kind(letter), stage
+            order.append(Action(*work, taken[work]))
+            taken[work] += 1
     return orders
 
 

@@ -14,10 +14,15 @@ import torch
 from torch import Tensor
 from torch.autograd.function import Function, once_differentiable
 from torch.nn import functional
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.group.collectives import Group
+from distroml.runtime.training.torch_compat import (
+    DisableTorchFunctionSubclass,
+    make_wrapper_subclass,
+    tree_leaves,
+    tree_map_only,
+)
 
 TAG = 7001
 ELEMENTWISE = frozenset(
@@ -126,7 +131,7 @@ class Sliced(Tensor):
     @staticmethod
     def of(group: SliceGroup, parts: Sequence[Tensor], widths: Sequence[int]) -> Sliced:
         like = parts[0]
-        made: Sliced = Tensor._make_wrapper_subclass(
+        made: Sliced = make_wrapper_subclass(
             Sliced,
             (*like.shape[:-1], sum(widths)),
             dtype=like.dtype,
@@ -135,7 +140,7 @@ class Sliced(Tensor):
         )
         made.group, made.parts, made.widths = group, parts, widths
         if like.requires_grad:
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 made.register_hook(_refuse_bypass)
         return made
 
@@ -151,7 +156,7 @@ class Sliced(Tensor):
     ) -> Any:
         kwargs = kwargs or {}
         if function in _WITHOUT_ELEMENTS and args[0].parts:
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 return function(*args, **kwargs)
         if function is functional.dropout and not (kwargs["training"] and kwargs["p"]):
             return args[0]

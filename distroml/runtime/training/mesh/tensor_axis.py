@@ -18,6 +18,7 @@ from distroml.runtime.training.group.collectives import Group
 from distroml.runtime.training.mesh.sliced import Sliced, SliceGroup, gathered, is_in_slices
 from distroml.runtime.training.mesh.tensor_plan import dimension_of, styles_of
 from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.torch_compat import DisableTorchFunctionSubclass, backward_hooks
 
 
 class TensorAxis:
@@ -59,8 +60,8 @@ class TensorAxis:
                 # torch's transformer layers bypass the forward of inner layers that have no hook.
                 undo.enter_context(layer.register_forward_pre_hook(lambda *_: None))
             yield
-        with torch._C.DisableTorchFunctionSubclass():  # the parameters are guarded
-            hooked = [self._names[one] for one in self.regions if one._backward_hooks]
+        with DisableTorchFunctionSubclass():  # the parameters are guarded
+            hooked = [self._names[one] for one in self.regions if backward_hooks(one)]
         if hooked:
             raise DistroMLError(
                 f"The parameter '{hooked[0]}' has a hook, but no worker has all of its gradient. Leave its layer out of "
@@ -78,7 +79,7 @@ class _Layers:
 
     def colwise(self, layer: nn.Module, inputs: Tensor) -> Sliced:
         """Each slice computes some of the outputs."""
-        weight, bias = layer.get_parameter("weight"), layer._parameters["bias"]
+        weight, bias = layer.get_parameter("weight"), layer.bias
         parts = [
             functional.linear(
                 one, self.slices[weight][t], None if bias is None else self.slices[bias][t]
@@ -92,7 +93,7 @@ class _Layers:
 
     def rowwise(self, layer: nn.Module, inputs: Tensor) -> Tensor:
         """Each slice computes what some of the inputs add to all outputs."""
-        weight, bias = layer.get_parameter("weight"), layer._parameters["bias"]
+        weight, bias = layer.get_parameter("weight"), layer.bias
         widths = [one.sizes[1] for one in self.regions[weight]]
         if isinstance(inputs, Sliced) and is_in_slices(inputs, widths):
             parts = inputs.parts

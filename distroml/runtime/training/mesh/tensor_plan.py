@@ -9,6 +9,7 @@ from torch import nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state.module_names import plain_names
+from distroml.runtime.training.torch_compat import parameter_table
 
 COLWISE, COLWISE_GATHER, ROWWISE, EMBEDDING = "colwise", "colwise_gather", "rowwise", "embedding"
 LAYER_OF: dict[str, type[nn.Module]] = {
@@ -64,7 +65,7 @@ def dimension_of(style: str | None, leaf: str) -> int | None:
 def _check_layer(name: str, layer: nn.Module, parent: nn.Module, style: str) -> None:
     kind = LAYER_OF[style]
     is_plain = type(layer).forward is kind.forward and "forward" not in vars(layer)
-    if not is_plain or "weight" not in layer._parameters:
+    if not is_plain or "weight" not in parameter_table(layer):
         raise _refused(
             f"gives '{name}' the style {style}, which is for a plain nn.{kind.__name__}, not for this {type(layer).__name__}"
         )

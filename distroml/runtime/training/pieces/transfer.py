@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.layout.versions import Move
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.pieces.state_transfer import ROUND_BYTES, allocate, in_rounds, pack
 from distroml.runtime.training.state.train_state import StateBlob
@@ -83,7 +84,7 @@ def _exchange_tensors(
         flat = torch.empty(sum(received), dtype=torch.uint8)
         group.duplex.all_to_all(flat, torch.cat([flat[:0], *parts]), received, sent)
         if targets:
-            torch._foreach_copy_(targets, flat.split([len(one) for one in targets]))
+            torch_compat.foreach_copy(targets, flat.split([len(one) for one in targets]))
 
 
 def _next_round(by_rank: Sequence[Iterator[list[Tensor]]]) -> tuple[list[Tensor], list[int]]:

@@ -9,13 +9,21 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.torch_compat import (
+    FOREACH_ZERO,
+    NO_TORCH_FUNCTION,
+    VERSION,
+    has_storage,
+    make_wrapper_subclass,
+    storage_id,
+    tree_leaves,
+)
 
 _WITHOUT_VALUES = frozenset(
     (
-        "__hash__", "__len__", "_version", "data_ptr", "device", "dim", "dtype", "element_size", "empty_like", "grad",
+        "__hash__", "__len__", VERSION, "data_ptr", "device", "dim", "dtype", "element_size", "empty_like", "grad",
         "is_complex", "is_cuda", "is_floating_point", "is_leaf", "is_sparse", "layout", "nbytes", "ndim", "numel", "ones_like",
         "randn_like", "register_hook", "register_post_accumulate_grad_hook", "requires_grad", "requires_grad_", "shape",
         "size", "stride", "zeros_like",
@@ -29,12 +37,12 @@ class ShardedGradient(Tensor):
 
     refusal: str
     is_zeroed = False
-    __torch_function__ = torch._C._disabled_torch_function_impl
+    __torch_function__ = NO_TORCH_FUNCTION
 
     @classmethod
     def of(cls, parameter: Tensor, refusal: str) -> ShardedGradient:
         """One that answers any use with the error ``refusal``."""
-        made: ShardedGradient = Tensor._make_wrapper_subclass(
+        made: ShardedGradient = make_wrapper_subclass(
             cls, parameter.shape, dtype=parameter.dtype, device=parameter.device
         )
         made.refusal = refusal
@@ -48,7 +56,7 @@ class ShardedGradient(Tensor):
         if func is torch.ops.aten.zero_.default:
             args[0].is_zeroed = True
             return args[0]
-        if func is torch.ops.aten._foreach_zero_.default:
+        if func is FOREACH_ZERO:
             for one in args[0]:
                 one.zero_()
             return None
@@ -97,7 +105,7 @@ def uses_values(func: Any) -> bool:
 
 
 def _storage_of(tensor: Tensor) -> int:
-    return int(tensor.untyped_storage()._cdata) if torch._C._has_storage(tensor) else id(tensor)
+    return storage_id(tensor.untyped_storage()) if has_storage(tensor) else id(tensor)
 
 
 class ShardedSlots(defaultdict[Any, Any]):

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.optimizer_watch import parameters_of
+from distroml.runtime.training.torch_compat import HOOKS_SUFFIX, STEP_PRE_HOOKS
 
 ELEMENTWISE = (
     optim.ASGD, optim.Adadelta, optim.Adagrad, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam,
@@ -75,7 +76,7 @@ def _is_elementwise(optimizer: Optimizer) -> bool:
     if type(optimizer) in BY_PARAMETER:
         return False
     wraps = any(isinstance(one, Optimizer) for one in vars(optimizer).values())
-    if wraps or not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if wraps or not hasattr(optimizer, STEP_PRE_HOOKS):
         raise refusal(optimizer, "it wraps another optimizer, or is no torch.optim.Optimizer")
     first, second = slice(0, TRIAL_SIDE), slice(TRIAL_SIDE, None)
     try:
@@ -130,7 +131,7 @@ def _copy_for(optimizer: Optimizer, groups: Sequence[list[Tensor]]) -> Optimizer
     shared: dict[int, Any] = {id(one): one for one in parameters_of(optimizer)}
     for name, value in vars(optimizer).items():
         if name not in ("step", "state"):
-            vars(other)[name] = {} if name.endswith("_hooks") else copy.deepcopy(value, shared)
+            vars(other)[name] = {} if name.endswith(HOOKS_SUFFIX) else copy.deepcopy(value, shared)
     general = {key: one for key, one in optimizer.state.items() if not isinstance(key, Tensor)}
     other.state = defaultdict(dict, copy.deepcopy(general))
     for group, parameters in zip(other.param_groups, groups, strict=True):

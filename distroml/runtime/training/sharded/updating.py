@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.sharded.cutting import Part
 from distroml.runtime.training.sharded.guards import ShardedGradient, ShardedSlots, state_is_sharded
@@ -59,7 +60,7 @@ class ShardedOptimizer:
             optimizer.register_state_dict_pre_hook(self._refuse_state_dict),
         ]
         # Hooks of the user's expect the model's parameters.
-        optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[1].id, last=False)
+        torch_compat.step_post_hooks(optimizer).move_to_end(self._hooks[1].id, last=False)
 
     def close(self) -> None:
         """Let go of the optimizer."""

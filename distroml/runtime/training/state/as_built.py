@@ -20,6 +20,7 @@ from distroml.runtime.training.state.memory_layout import kept_strides, once, us
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.tensor_bytes import oddity
+from distroml.runtime.training.torch_compat import buffer_table
 
 Names = Callable[[str], str]
 """Maps the name of a part to its name in the plain model."""
@@ -118,10 +119,10 @@ def apply_forms(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> No
         if form is not None and form != _form(tensor):
             tensor.data = _empty(form, tensor.device)
     for path, owner in owners.items():
-        for leaf, buffer in owner._buffers.items():
+        for leaf, buffer in buffer_table(owner).items():
             form = told.get(plain(f"{path}.{leaf}" if path else leaf))
             if buffer is None and form is not None:
-                owner._buffers[leaf] = _empty(form, _device(model))
+                buffer_table(owner)[leaf] = _empty(form, _device(model))
 
 
 def apply_flags(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> None:

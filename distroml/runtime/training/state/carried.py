@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.manifest import VALUES_PREFIX
 from distroml.runtime.control.console import say
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
 from distroml.runtime.training.state.as_built import (
     AsBuilt,
@@ -317,7 +318,7 @@ def _load(
     if isinstance(thing, torch.amp.GradScaler):
         # Its state leaves out which optimizers have stepped since its last update; in a repeated
         # step they must step again.
-        thing._per_optimizer_states.clear()
+        torch_compat.scaler_states(thing).clear()
 
 
 def _named(state: TrainState, found: Mapping[str, Any]) -> dict[str, nn.Parameter]:

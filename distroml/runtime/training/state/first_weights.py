@@ -21,6 +21,12 @@ from distroml.runtime.training.state.hollow import fill, hollow, is_hollow
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.weights_file import weights_for
+from distroml.runtime.training.torch_compat import (
+    RESET_PARAMETERS,
+    buffer_table,
+    parameter_table,
+    version_of,
+)
 
 if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
@@ -71,7 +77,7 @@ def first_weights(
 
 def reset(module: nn.Module) -> None:
     """Initialize a module by its own method, under either of the names that torch's layers have for it."""
-    method = getattr(module, "reset_parameters", None) or getattr(module, "_reset_parameters", None)
+    method = getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)
     if method is not None:
         method()
 
@@ -113,7 +119,7 @@ def _outwards(path: str) -> list[str]:
 
 
 def _own(module: nn.Module) -> dict[str, Tensor]:
-    both = {**module._parameters, **module._buffers}
+    both = {**parameter_table(module), **buffer_table(module)}
     return {leaf: tensor for leaf, tensor in both.items() if tensor is not None}
 
 
@@ -128,7 +134,10 @@ class _StandIns:
 
     def __init__(self, model: nn.Module) -> None:
         self._tables: list[dict[str, Any]] = [
-            table for one in model.modules() for table in (one._parameters, one._buffers) if table
+            table
+            for one in model.modules()
+            for table in (parameter_table(one), buffer_table(one))
+            if table
         ]
         on_meta = {tensor: _blank(tensor, "meta") for _, tensor in tensors_of(model)}
         self._real = [dict(table) for table in self._tables]
@@ -163,7 +172,7 @@ def _check_set(name: str, made: Tensor, blank: Tensor) -> None:
     elif made.is_floating_point():
         is_set = not made.isnan().any()
     else:
-        is_set = made is not blank or made._version > 0 or bool(made.any())
+        is_set = made is not blank or version_of(made) > 0 or bool(made.any())
     if not is_set:
         raise DistroMLError(
             f"build_model made '{name}' on the meta device, and nothing gives it values. Set it in a method reset_parameters "

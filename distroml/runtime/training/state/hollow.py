@@ -11,6 +11,8 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
+from distroml.runtime.training import torch_compat
+
 _storages: WeakSet[torch.UntypedStorage] = WeakSet()
 
 
@@ -34,6 +36,6 @@ def fill(tensor: Tensor, values: Tensor) -> None:
         tensor.data = values
         return
     # An assignment to ``data`` cannot leave the meta device.
-    other = Tensor._make_subclass(type(tensor), values, tensor.requires_grad)
+    other = torch_compat.make_subclass(type(tensor), values, tensor.requires_grad)
     vars(other).update(vars(tensor))
     torch.utils.swap_tensors(tensor, other)

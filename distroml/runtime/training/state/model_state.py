@@ -15,6 +15,7 @@ from distroml.runtime.training.state.as_built import AsBuilt
 from distroml.runtime.training.state.memory_layout import is_spread, laid_out, once
 from distroml.runtime.training.state.module_names import fitted, plain_names
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
+from distroml.runtime.training.torch_compat import buffer_table
 
 EXTRA, CHANGED, UNLISTED = "extra", "changed", "unlisted"
 INSIDE = "model/"
@@ -79,7 +80,7 @@ def load(
         ) from None
     finally:
         for owner, leaf, strides in spread:
-            owner._buffers[leaf] = laid_out(owner._buffers[leaf], strides)
+            buffer_table(owner)[leaf] = laid_out(buffer_table(owner)[leaf], strides)
     left_out = {
         name: from_plain(one, aside, device) for name, one in values.get(UNLISTED, {}).items()
     }
@@ -106,8 +107,8 @@ def _gather_spread(model: nn.Module) -> list[tuple[nn.Module, str, tuple[int, ..
     """
     spread = []
     for owner in model.modules():
-        for leaf, buffer in owner._buffers.items():
+        for leaf, buffer in buffer_table(owner).items():
             if buffer is not None and is_spread(buffer):
                 spread.append((owner, leaf, buffer.stride()))
-                owner._buffers[leaf] = buffer.clone(memory_format=torch.contiguous_format)
+                buffer_table(owner)[leaf] = buffer.clone(memory_format=torch.contiguous_format)
     return spread

@@ -8,8 +8,10 @@ from typing import TypeVar
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-COMPILED, PARALLEL = "_orig_mod.", "module."
-"""What ``torch.compile`` and data parallel wrappers put into names."""
+from distroml.runtime.training.torch_compat import COMPILED
+
+PARALLEL = "module."
+"""What data parallel wrappers put into names."""
 
 T = TypeVar("T")
 

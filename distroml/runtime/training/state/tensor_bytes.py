@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.shard_file import TensorBytes
+from distroml.runtime.training import torch_compat
 
 _NAMES = {
     torch.bool: "BOOL",
@@ -100,7 +100,7 @@ def oddity(tensor: Tensor) -> str:
     """What keeps the tensor from being saved as its bytes; empty: nothing."""
     if is_lazy(tensor):
         return "not initialized yet (a lazy module's; give build_model's model one batch first)"
-    if is_traceable_wrapper_subclass(tensor):
+    if torch_compat.is_wrapper_subclass(tensor):
         return f"a {type(tensor).__name__}"
     if tensor.layout != torch.strided:
         return f"a sparse tensor ({tensor.layout})"

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from distroml.errors import InvalidSpec
 from distroml.runtime.checkpoint.manifest import OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX
 from distroml.runtime.training.state.hollow import is_hollow
+from distroml.runtime.training.torch_compat import COMPILED
 
 FIELD = "init_from.file"
 ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
@@ -30,8 +31,6 @@ ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
 PREFIXES = ("module.", "model.")
 """What names begin with where the model, or that of the file, is a part of something else."""
 MAX_PREFIXES = 3
-COMPILED = "_orig_mod."
-"""In the names of what ``torch.compile`` has wrapped, which may be a part of the model."""
 IN_FOLDER = ("model.safetensors.index.json", "model.safetensors")
 """What a folder of Hugging Face has its weights in."""
 _SCALARS = (np.bool_, np.int32, np.int64, np.float32, np.float64)

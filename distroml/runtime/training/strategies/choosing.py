@@ -9,6 +9,7 @@ from pkgutil import iter_modules
 from distroml.runtime.layout.mesh import mesh_of
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.strategies.strategy import Strategy
+from distroml.runtime.training.torch_compat import require
 from distroml.spec import JobSpec
 
 _CLASSES = {
@@ -29,9 +30,14 @@ _CLASSES = {
 
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:
-    """A new strategy for the adapter's job."""
+    """A new strategy for the adapter's job.
+
+    Raises:
+        DistroMLError: the installed torch lacks private names that the strategy needs.
+    """
     module, name = _class_of(adapter.spec).split(".")
     kind: type[Strategy] = getattr(import_module(f"{__package__}.{module}"), name)
+    require(*kind.torch_parts)
     return kind(adapter)
 
 

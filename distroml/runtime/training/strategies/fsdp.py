@@ -33,11 +33,13 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState, o
 from distroml.runtime.training.step_rules import GradientExchange
 from distroml.runtime.training.strategies.sharded import ShardedStrategy
 from distroml.runtime.training.strategies.strategy import Seat
+from distroml.runtime.training.torch_compat import Part
 
 
 class Fsdp(ShardedStrategy):
     """One piece for each position along the mesh's axis ``shard``."""
 
+    torch_parts = (*ShardedStrategy.torch_parts, Part.FSDP, Part.CALLBACKS)
     _gathering: Gathering
 
     def __init__(self, adapter: FrameworkAdapter) -> None:

@@ -30,11 +30,13 @@ from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import GradientExchange
 from distroml.runtime.training.strategies.sharded import ShardedStrategy
+from distroml.runtime.training.torch_compat import Part
 
 
 class MeshStrategy(ShardedStrategy):
     """One piece for each pipeline, shard and tensor coordinate."""
 
+    torch_parts = (*ShardedStrategy.torch_parts, Part.MESH)
     _split: SplitModel
     _local: LocalStages
     _gradients: GradientSums

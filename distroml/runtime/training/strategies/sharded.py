@@ -34,12 +34,14 @@ from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.strategies.strategy import Seat, Strategy
+from distroml.runtime.training.torch_compat import Part
 from distroml.spec import Compression
 
 
 class ShardedStrategy(Strategy, ABC):
     """Holds pieces, and has each of their holders make the same update."""
 
+    torch_parts = (*Strategy.torch_parts, Part.SHARDING)
     keeps_whole_model = False
     """Whether each rank has all parameters between steps; the held tensors are then views of them."""
     has_whole_gradients = False

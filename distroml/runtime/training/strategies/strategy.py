@@ -44,6 +44,7 @@ from distroml.runtime.training.state.weights_file import load_weights
 from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import StepRules
+from distroml.runtime.training.torch_compat import Part
 
 if TYPE_CHECKING:
     from distroml.runtime.training.loop import Training
@@ -65,6 +66,8 @@ class Strategy(StepRules):
 
     loop: ClassVar[type[Training] | None] = None
     """A step loop of its own, if its ranks do not meet in each step."""
+    torch_parts: ClassVar[tuple[Part, ...]] = (Part.TRAINING,)
+    """The private names of torch that it needs."""
     seat: Seat
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 

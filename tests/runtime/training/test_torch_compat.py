@@ -1,0 +1,197 @@
+"""Private names of torch stand in one module, and its probe notices each one that is missing."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import sys
+import tomllib
+from functools import cache
+from pathlib import Path
+from pkgutil import resolve_name
+from types import ModuleType
+
+import pytest
+import torch
+from packaging.requirements import Requirement
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.torch_compat import Part
+from distroml.runtime.worker.preloading import why_unfit
+from tests.runtime.training.private_names import private_names
+
+ROOT = Path(__file__).parents[3]
+PACKAGE = ROOT / "distroml"
+ADVICE = "DistroML supports torch 2.13.x: pip install 'torch==2.13.*'"
+WITH_TORCH = re.compile(r"runtime/(elastic|script|training|worker)/")
+"""The folders that may import torch. Other files are scanned if they import it anyway, or look it up."""
+NAMES_TORCH = re.compile(r"""(import|from) torch\b|["']torch["'.]""")
+OF_PYTHON = re.compile(
+    r"(os\._exit|sys\._getframe|sys\._current_frames|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
+    r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst)"
+)
+OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
+OURS = re.compile(r"_distroml_.*|_T")
+NOT_OF_TORCH = {
+    "runtime/script/metrics/line_forms.py": {"_epoch"},
+    "runtime/training/batches/indexed.py": {"_samples"},
+    "runtime/training/group/communicator.py": {
+        "parent._group",
+        "parent._world",
+        "self._parent._begin",
+    },
+    "runtime/training/mesh/dry_run.py": {"_like"},
+    "runtime/training/mesh/sliced.py": {"tensors[0]._each"},
+}
+"""Members of DistroML's own classes, and ends of words."""
+IN_SCRIPTS = "runtime/script/inside/"
+
+
+@cache
+def found_in_package() -> dict[str, set[str]]:
+    """By file, what may be a private name of torch."""
+    found = {}
+    for path in PACKAGE.rglob("*.py"):
+        file, source = path.relative_to(PACKAGE).as_posix(), path.read_text()
+        if WITH_TORCH.match(file) or NAMES_TORCH.search(source):
+            names = private_names(source, may_declare=path == Path(torch_compat.__file__))
+            found[file] = {
+                name
+                for name in names
+                if not any(one.fullmatch(name) for one in (OF_PYTHON, OF_OTHER_LIBRARIES, OURS))
+            }
+    return {file: names for file, names in found.items() if names}
+
+
+def test_no_private_name_of_torch_is_used_without_being_declared() -> None:
+    found = {file: names for file, names in found_in_package().items() if IN_SCRIPTS not in file}
+    assert found == NOT_OF_TORCH, "declare it in torch_compat.py or, if it is not torch's, above"
+
+
+def test_those_that_a_scripts_interpreter_spells_itself_are_probed_too() -> None:
+    inside = [names for file, names in found_in_package().items() if IN_SCRIPTS in file]
+    declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
+    private_parts = [
+        {part for name in names for part in name.split(".") if part.startswith("_")}
+        for names in (set().union(*inside), declared)
+    ]
+    assert private_parts[0] == private_parts[1] != set()
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("import torch._dynamo", "torch._dynamo"),
+        ("from torch import _C as native", "torch._C"),
+        ("from torch.utils._pytree import tree_map", "torch.utils._pytree.tree_map"),
+        ("import torch as t; t._foreach_add_(a, b)", "t._foreach_add_"),
+        ("layer._parameters['bias']", "layer._parameters"),
+        ("self.model._buffers", "self.model._buffers"),
+        ("weights[0]._version", "weights[0]._version"),
+        ("optimizer._step_count = 0", "optimizer._step_count"),
+        ("group._set_sequence_number_for_group()", "group._set_sequence_number_for_group"),
+        ("getattr(module, '_modules', None)", "_modules"),
+        ("vars(module)['_buffers']", "_buffers"),
+        ("attrgetter('grad._version')", "grad._version"),
+        ("import_module('torch._inductor')", "torch._inductor"),
+        ("nn.Embedding(2, 2, _weight=table)", "_weight"),
+        ("from torch import nn\nclass A(nn.Linear):\n def _apply(self): ...", "A._apply"),
+        ("import torch\nclass A(torch.nn.Module):\n def f(self): self._modules", "A._modules"),
+        ("from torch import Tensor\nclass A(Tensor): ...\nclass B(A): _base = 1", "B._base"),
+        (
+            "from torch.optim import SGD\nclass A(SGD):\n def f(self): self._optimizer_step_pre_hooks",
+            "A._optimizer_step_pre_hooks",
+        ),
+    ],
+)
+def test_the_scan_finds_a_planted_name(source: str, found: str) -> None:
+    assert private_names(source) == {found}
+
+
+def test_the_scan_leaves_own_members_and_declarations_alone() -> None:
+    own = "from torch import nn\nclass A(nn.Module):\n def _mine(self): self._mine(); x.__class__"
+    assert private_names(own) == set()
+    declaring = "a = _object(Part.FSDP, 'torch._C:_one'); b = torch._two"
+    assert private_names(declaring, may_declare=True) == {"torch._two"}
+    assert private_names(declaring) == {"torch._two", "torch._C:_one"}
+
+
+def imported_anew() -> ModuleType:
+    """``torch_compat`` as a process would have it that finds torch as it is now."""
+    spec = importlib.util.spec_from_file_location("anew", torch_compat.__file__)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def test_the_installed_torch_has_all_names_and_the_probe_leaves_no_trace() -> None:
+    torch_compat.import_compiler()
+    anew, threads, random = imported_anew(), os.listdir("/proc/self/task"), torch.get_rng_state()
+    step = torch.optim.Optimizer.step
+    assert anew.warning() == ""
+    assert set(os.listdir("/proc/self/task")) <= set(threads)
+    assert torch.equal(torch.get_rng_state(), random)
+    assert torch.optim.Optimizer.step is step
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "part"),
+    [
+        ("torch._C", "_storage_Use_Count", "TRAINING"),
+        ("torch.nn.modules.batchnorm", "_NormBase", "TRAINING"),
+        ("torch.distributed:ProcessGroup", "_start_coalescing", "GPUS"),
+        ("torch.utils._pytree", "tree_map_only", "SHARDING"),
+        ("torch.utils._python_dispatch", "TorchDispatchMode", "MESH"),
+        ("torch.distributed.pipelining._backward", "stage_backward_input", "PIPELINE"),
+        ("torch.cuda", "_lazy_init", "SCRIPTS"),
+    ],
+)
+def test_a_missing_name_stops_only_what_needs_it(
+    monkeypatch: pytest.MonkeyPatch, owner: str, name: str, part: str
+) -> None:
+    torch_compat.probe()  # imports what is to lose a name
+    monkeypatch.delattr(resolve_name(owner), name)
+    anew = imported_anew()
+    told = f"torch {torch.__version__} lacks {owner.replace(':', '.')}.{name}. {ADVICE}"
+    assert anew.warning() == told
+    anew.require(*(other for other in anew.Part if other.name != part))
+    with pytest.raises(DistroMLError, match=re.escape(told)):
+        anew.require(anew.Part[part])
+
+
+def test_a_missing_function_says_what_to_install_when_it_is_called(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(torch, "_foreach_copy_")
+    foreach_copy = imported_anew().foreach_copy
+    with pytest.raises(DistroMLError, match=r"lacks torch._foreach_copy_\. DistroML supports"):
+        foreach_copy([], [])
+
+
+def test_attributes_that_only_instances_have_are_missed_too(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    torch_compat.probe()
+    monkeypatch.setattr(torch.nn.Module, "__init__", lambda self: None)
+    told = "lacks Module._parameters, Module._buffers, Module._modules, Module._non_persistent"
+    assert told in imported_anew().warning()
+
+
+def test_another_release_is_named_also_where_an_import_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(torch, "__version__", "2.130.1")
+    told = f"torch 2.130.1 is untested. {ADVICE}"
+    assert torch_compat.warning() == told
+    assert why_unfit(ImportError("no Store")) == f"ImportError: no Store; {told}"
+    monkeypatch.delitem(sys.modules, torch_compat.__name__)
+    assert why_unfit(ImportError("no Store")) == "ImportError: no Store"
+
+
+def test_pip_allows_only_the_supported_release() -> None:
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    (allowed,) = (one.specifier for one in map(Requirement, dependencies) if one.name == "torch")
+    releases = [f"2.{minor}" for minor in range(100)] + ["3.0"]
+    assert [one for one in releases if f"{one}.1" in allowed] == [torch_compat.SUPPORTED]
