@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.cli.cluster import _reason
 from distroml.runtime.agent.spawner import Spawner, SpawnEvents
 from distroml.runtime.worker.preloading import why_unfit
 from tests.consensus.live import until
@@ -85,3 +86,9 @@ def test_a_client_that_is_to_train_is_told_what_to_install() -> None:
     assert why_unfit(missing) == "torch is not installed: pip install distroml"
     other = ModuleNotFoundError("No module named 'mine'", name="mine")
     assert why_unfit(other) == "ModuleNotFoundError: No module named 'mine'"
+
+
+def test_the_list_of_nodes_shows_a_warning_about_torch_where_there_is_one() -> None:
+    older = {"status": "ALIVE", "connected": True, "reason": "joined"}
+    assert _reason(older) == _reason(older | {"torch_warning": ""}) == "joined"
+    assert _reason(older | {"torch_warning": "torch lacks it"}) == "joined; torch lacks it"
