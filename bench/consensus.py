@@ -25,12 +25,17 @@ from bench.parts import Bench, Part, Say, run_parts
 from bench.raft_trio import RaftTrio
 from bench.table import Aim, Row, compare
 from bench.writes import PEER, appends
+from distroml.consensus.state import MAX_JOBS
 from distroml.local_cluster import LocalCluster
 from distroml.spec import JobSpec
 
 CLIENTS = (1, 16, 256)
 WARM_UP_S = 0.5
+WARM_UP_JOBS = 2000
 DISK_APPENDS = 200
+SUBMIT_AIMS = {16: 0.5, 256: 0.5}
+"""The least ratio to etcd's rate, by number of clients. A submit does far more than a PUT."""
+COMMIT_AIMS = {256: 1.0}
 _SUBMIT = post("/api/jobs", msgspec.json.encode(JobSpec(name="bench-write")))
 
 Loads = dict[int, Load]
@@ -51,18 +56,21 @@ QUICK = Scale(rounds=1, seconds=0.5)
 
 async def http(bench: Bench[Scale]) -> list[Row]:
     """Acknowledged writes over HTTP."""
-    return await _compare(bench, "submits over HTTP", _our_http, bench.scale)
+    return await _compare(bench, "submits over HTTP", _our_http, SUBMIT_AIMS)
 
 
 async def raft(bench: Bench[Scale]) -> list[Row]:
     """Commits of proposals that are made in the leader's process."""
-    return await _compare(bench, "commits in process", partial(_our_raft, bench.say), bench.scale)
+    return await _compare(bench, "commits in process", partial(_our_raft, bench.say), COMMIT_AIMS)
 
 
 async def _compare(
-    bench: Bench[Scale], what: str, ours: Callable[[Path, float], Awaitable[Loads]], scale: Scale
+    bench: Bench[Scale],
+    what: str,
+    ours: Callable[[Path, float], Awaitable[Loads]],
+    aims: dict[int, float],
 ) -> list[Row]:
-    has_peer = etcd.installed()
+    scale, has_peer = bench.scale, etcd.installed()
     if not has_peer:
         bench.say(etcd.HOW_TO_GET)
     own: list[Loads] = []
@@ -77,7 +85,7 @@ async def _compare(
         for side in sides[number % len(sides) :] + sides[: number % len(sides)]:
             await side(scale.seconds)
         disk.append(appends(place / "appends", DISK_APPENDS))
-    return rows(what, own, peer, disk)
+    return rows(what, own, peer, disk, aims)
 
 
 async def _add(
@@ -92,13 +100,15 @@ async def _our_http(place: Path, seconds: float) -> Loads:
         ports = {name: int(node.url.rpartition(":")[2]) for name, node in cluster.nodes.items()}
         first = [("127.0.0.1", ports.pop(leader))]
         every = first + [("127.0.0.1", port) for port in ports.values()]
-        await closed_loop(every, lambda: _SUBMIT, len(every), WARM_UP_S)
-        return {
-            clients: await closed_loop(
-                first if clients == 1 else every, lambda: _SUBMIT, clients, seconds
-            )
-            for clients in CLIENTS
-        }
+        warm = await closed_loop(every, lambda: _SUBMIT, len(every), WARM_UP_S, most=WARM_UP_JOBS)
+        # A full queue refuses jobs, so on a fast machine a load ends early, with its share of the room.
+        room = MAX_JOBS - len(warm.latencies_s) - max(CLIENTS)
+        loads: Loads = {}
+        for clients in CLIENTS:
+            at, most = first if clients == 1 else every, room // (len(CLIENTS) - len(loads))
+            loads[clients] = await closed_loop(at, lambda: _SUBMIT, clients, seconds, most)
+            room -= len(loads[clients].latencies_s)
+        return loads
 
 
 async def _our_raft(say: Say, place: Path, seconds: float) -> Loads:
@@ -122,13 +132,16 @@ async def _etcd(place: Path, seconds: float) -> Loads:
         }
 
 
-def rows(what: str, own: list[Loads], peer: list[Loads], disk: list[list[float]]) -> list[Row]:
+def rows(
+    what: str, own: list[Loads], peer: list[Loads], disk: list[list[float]], aims: dict[int, float]
+) -> list[Row]:
     """Rate, p50 and p99 for each number of clients.
 
     Args:
         own, peer: one value per round; without an etcd there is no ``peer``, and the disk takes its place for one
             client.
         disk: seconds of each append of each round.
+        aims: the least ratio of the rates, by number of clients.
     """
     found = []
     disk_ms = [Load(seconds, sum(seconds)).ms(0.5) for seconds in disk]
@@ -138,7 +151,7 @@ def rows(what: str, own: list[Loads], peer: list[Loads], disk: list[list[float]]
         note = f"{etcd.HOW_TO_GET}; {note}"
     for clients in CLIENTS:
         who = "1 client" if clients == 1 else f"{clients} clients"
-        at_one, at_most = clients == min(CLIENTS), clients == max(CLIENTS)
+        at_one = clients == min(CLIENTS)
         found.append(
             compare(
                 f"{what}, {who}",
@@ -147,7 +160,7 @@ def rows(what: str, own: list[Loads], peer: list[Loads], disk: list[list[float]]
                 ours=[loads[clients].rate for loads in own],
                 peer_name=name,
                 peer=[loads[clients].rate for loads in peer],
-                aim=Aim("ratio", ">=", 1) if peer and at_most else None,
+                aim=Aim("ratio", ">=", aims[clients]) if peer and clients in aims else None,
                 note=note if at_one else "",
             )
         )

@@ -8,6 +8,7 @@ the driver takes as little as can be from those that it measures.
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -57,12 +58,17 @@ def post(path: str, body: bytes) -> bytes:
 
 
 async def closed_loop(
-    endpoints: Sequence[Endpoint], request: Callable[[], bytes], clients: int, seconds: float
+    endpoints: Sequence[Endpoint],
+    request: Callable[[], bytes],
+    clients: int,
+    seconds: float,
+    most: float = math.inf,
 ) -> Load:
     """``clients`` connections, spread evenly over the endpoints, for ``seconds``.
 
     Args:
         request: makes the next request, whoever sends it.
+        most: after so many answers no further request is sent, even if there is time left.
 
     Raises:
         Broken: an answer was no 2xx, a connection ended, or an answer took longer than ``ANSWER_TIMEOUT_S``.
@@ -79,7 +85,7 @@ async def closed_loop(
                 await loop.create_connection(partial(_itself, client), host, port)
             began = time.perf_counter()
             for client in run:
-                client.start(until=began + seconds)
+                client.start(until=began + seconds, most=most)
             await asyncio.gather(*(client.done for client in run))
     finally:
         for client in run:
@@ -98,7 +104,7 @@ class _Client(asyncio.Protocol):
         self._latencies_s = latencies_s
         self._transport: asyncio.Transport | None = None
         self._answer = b""
-        self._until = 0.0
+        self._until = self._most = 0.0
         self._sent_at = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -106,8 +112,8 @@ class _Client(asyncio.Protocol):
         self._transport = transport
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def start(self, until: float) -> None:
-        self._until = until
+    def start(self, until: float, most: float) -> None:
+        self._until, self._most = until, most
         self._send()
 
     def close(self) -> None:
@@ -125,7 +131,7 @@ class _Client(asyncio.Protocol):
         now = time.perf_counter()
         self._latencies_s.append(now - self._sent_at)
         self._answer = b""
-        if now < self._until:
+        if now < self._until and len(self._latencies_s) < self._most:
             self._send()
         elif not self.done.done():
             self.done.set_result(None)

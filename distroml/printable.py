@@ -16,4 +16,7 @@ _LINE_BREAKS = re.compile(r"[ \t]*[\r\n\u2028\u2029]+[ \t]*")
 
 def printable(text: object) -> str:
     """``text`` on one line, with a replacement for each character that would control a terminal."""
-    return STEERS.sub("\ufffd", _LINE_BREAKS.sub(" ", str(text).strip("\r\n")))
+    line = str(text)
+    if line.isascii() and line.isprintable():
+        return line
+    return STEERS.sub("\ufffd", _LINE_BREAKS.sub(" ", line.strip("\r\n")))

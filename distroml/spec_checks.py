@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec import Struct
 
@@ -122,11 +122,7 @@ def check(spec: JobSpec) -> None:
     check_script(spec)
     check_tracking(spec.tracking)
     _check_backend(spec)
-    for path, (available, planned) in _CHOICES.items():
-        if spec.entrypoint is not None and path == "model":
-            continue
-        if (value := _value_at(spec, path)) is not None:
-            _check_choice(path, value, available, planned)
+    _check_choices(spec)
     check_dataset(spec)
     check_strategy(spec)
     if spec.script is not None:
@@ -240,13 +236,14 @@ def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | st
     return given.get(name, table[name].default)
 
 
-def _value_at(spec: JobSpec, path: str) -> str | None:
-    value: Any = spec
-    for name in path.split("."):
-        value = getattr(value, name)
-        if value is None:
-            return None
-    return str(value)
+def _check_choices(spec: JobSpec) -> None:
+    for path, (available, planned) in _CHOICES.items():
+        parent, _, name = path.rpartition(".")
+        part = getattr(spec, parent) if parent else spec
+        value = None if part is None else getattr(part, name)
+        if value is None or value in available or (path == "model" and spec.entrypoint is not None):
+            continue
+        _refuse_choice(path, value, available, planned)
 
 
 def _check_backend(spec: JobSpec) -> None:
@@ -264,11 +261,9 @@ def _check_backend(spec: JobSpec) -> None:
         )
 
 
-def _check_choice(
+def _refuse_choice(
     path: str, value: str, available: tuple[str, ...], planned: tuple[str, ...]
-) -> None:
-    if value in available:
-        return
+) -> NoReturn:
     allowed = ", ".join(available)
     if value in planned:
         raise NotBuilt(

@@ -271,8 +271,9 @@ def _check_read(
 ) -> None:
     """Refuse a field that is set although only other rows of ``table`` than the chosen one read it."""
     for name, default in asdict(type(given)()).items():
-        readers = [one for one, fields in table.items() if name in fields]
-        if readers and name not in (*table[chosen], *also) and getattr(given, name) != default:
+        if getattr(given, name) == default or name in (*table[chosen], *also):
+            continue
+        if readers := [one for one, fields in table.items() if name in fields]:
             raise InvalidSpec(
                 f"{parent}.{name} has no effect with '{chosen}'; leave it out, or use: {', '.join(readers)}.",
                 field=f"{parent}.{name}",

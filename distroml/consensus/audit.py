@@ -64,6 +64,17 @@ class Audit(Struct, frozen=True, gc=False, kw_only=True):
         )
         return audit if audit.kept <= MAX_RECORDS else audit._trimmed()
 
+    def followed_by(self, later: Audit) -> Audit:
+        """With the records of a trail that began empty where this one ends. Together they must fit ``MAX_RECORDS``."""
+        scopes, kept = self.scopes.copy(), self.kept
+        for scope, added in later.scopes.items():
+            buckets = scopes[scope] = scopes.get(scope, {}).copy()
+            for name, records in added.items():
+                before = buckets.get(name, ())
+                buckets[name] = before[len(records) - MAX_BUCKET_RECORDS :] + records
+                kept += len(buckets[name]) - len(before)
+        return replace(later, scopes=scopes, kept=kept)
+
     def without_project(self, project: str) -> Audit:
         """With a removed project's records out of reach of a later project of that name."""
         if project not in self.scopes:

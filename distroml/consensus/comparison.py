@@ -20,6 +20,11 @@ _KEPT: Final = 8
 _log = logging.getLogger(__name__)
 
 
+def span_of(at: float) -> int:
+    """The number of the interval that a timestamp is in. States are compared after the first entry of each."""
+    return int(at // EVERY_S)
+
+
 class Comparison:
     """This node's digests, and those that other nodes have reported."""
 
@@ -42,7 +47,7 @@ class Comparison:
     def due(self, at: float) -> bool:
         """Whether all nodes compare their states after the entry with this timestamp. Call it for
         each entry, in order."""
-        span = int(at // EVERY_S)
+        span = span_of(at)
         if span <= self._span:
             return False
         self._span = span

@@ -68,6 +68,7 @@ from distroml.consensus.messages import (
 from distroml.consensus.proofs import proof
 from distroml.consensus.raft_log import LogImage
 from distroml.consensus.raft_types import (
+    BatchingMachine,
     RaftSettings,
     StateMachine,
     UnreadableEntry,
@@ -109,6 +110,7 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         self.name, self.voters, self.settings, self.machine = name, voters, settings, machine
         self.snapshot, self.rng = snapshot, rng
         self._first_entry = first_entry
+        self._announce = machine.announce if isinstance(machine, BatchingMachine) else None
         self.outbox: list[tuple[str, Message]] = []
         self.submissions: list[bytes] = []
         self.nodes = {voter: Peer(voter) for voter in sorted(voters)}
@@ -278,8 +280,10 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
             return False
         end = min(self.commit_index, self.applied_index + APPLY_PER_TURN)
         offset = self.log.anchor_index
-        for index in range(self.applied_index + 1, end + 1):
-            command = self.log.entries[index - offset][0]
+        entries = self.log.entries[self.applied_index + 1 - offset : end + 1 - offset]
+        if self._announce is not None and len(entries) > 1:
+            self._announce([(index, one[1:]) for one, index, _ in entries if one[:1] == REGULAR])
+        for command, index, _ in entries:
             self.applied_index = index
             self._SyncObj__doApplyCommand(command)
         return False

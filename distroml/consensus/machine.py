@@ -52,11 +52,13 @@ class Applied(Struct, frozen=True):
     events: tuple[Event, ...] = ()
 
 
-def apply_entry(state: ClusterState, index: int, entry: Entry) -> Applied:
-    """Apply one decoded entry: at most once per (proposer, incarnation, sequence)."""
-    state = replace(state, index=index)
+def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = False) -> Applied:
+    """Apply one decoded entry: at most once per (proposer, incarnation, sequence). For ``in_place`` see ``Context``."""
+    state, context = replace(state, index=index), Context(index, entry.at, in_place)
     if not entry.proposer:
-        return _once(state, index, entry)  # the log's initial entry, which is never retried
+        return _once(
+            state, context, entry.command
+        )  # the log's initial entry, which is never retried
     record = state.proposers.get(entry.proposer, ProposerRecord(entry.incarnation))
     if entry.incarnation < record.incarnation:
         outcome = Outcome(
@@ -73,14 +75,13 @@ def apply_entry(state: ClusterState, index: int, entry: Entry) -> Applied:
         return Applied(state, known)
     if entry.sequence < record.settled:
         return Applied(state, Outcome(index, "stale-proposer", "this proposal was settled before"))
-    applied = _once(state, index, entry)
+    applied = _once(state, context, entry.command)
     state = audited(state, applied.state, entry, applied.outcome)
     return replace(applied, state=_remember(state, entry, record, applied.outcome))
 
 
-def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
-    command = entry.command
-    context = Context(index, entry.at)
+def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Applied:
+    index = context.index
     try:
         accounts.check_author(state, command)
         replayed = _replayed(state, command)
@@ -93,7 +94,7 @@ def _once(state: ClusterState, index: int, entry: Entry) -> Applied:
         return Applied(_count(state, refusal.slug), Outcome(index, refusal.slug, refusal.detail))
     outcome = Outcome(index, job_id=change.job_id, job_ids=change.job_ids)
     changed = webhooks.announced(state, context, datasets.followed(context, change))
-    return Applied(_keep_key(changed, command, outcome), outcome, change.events)
+    return Applied(_keep_key(changed, context, command, outcome), outcome, change.events)
 
 
 # --- remembering what was done ---------------------------------------------------------------------------------
@@ -128,10 +129,13 @@ def _replayed(state: ClusterState, command: c.AnyCommand) -> Outcome | None:
     return replace(record.outcome, replayed=True)
 
 
-def _keep_key(state: ClusterState, command: c.AnyCommand, outcome: Outcome) -> ClusterState:
+def _keep_key(
+    state: ClusterState, context: Context, command: c.AnyCommand, outcome: Outcome
+) -> ClusterState:
     if not isinstance(command, c.Write) or command.key is None:
         return state
-    keys = state.keys.copy()  # 5x as fast as {**} for thousands of keys after a deletion
+    # copy() is 5x as fast as {**} for thousands of keys after a deletion.
+    keys = state.keys if context.in_place else state.keys.copy()
     keys[command.key] = KeyRecord(command.request_sha256, outcome)
     while len(keys) > MAX_KEYS:
         del keys[next(iter(keys))]

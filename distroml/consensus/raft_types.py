@@ -6,7 +6,8 @@ Everything else under `consensus` uses them; they depend on nothing but msgspec.
 from __future__ import annotations
 
 import enum
-from typing import Protocol
+from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -180,6 +181,14 @@ class StateMachine(Protocol):
 
     def restore(self, index: int, blob: bytes) -> None:
         """Replaces the state by `blob`, taken after entry `index`. Raises before changing anything."""
+
+
+@runtime_checkable
+class BatchingMachine(Protocol):
+    """A `StateMachine` that saves work if it knows which entries come together."""
+
+    def announce(self, entries: Sequence[tuple[int, bytes]]) -> None:
+        """`apply` is about to be called with each of these (index, entry), before anything else runs."""
 
 
 def check_voters(voters: tuple[str, ...]) -> None:

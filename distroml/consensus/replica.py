@@ -7,12 +7,13 @@ tasks; they never raise.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from distroml.commands import Entry, Outcome, decode_entry
-from distroml.consensus import machine
+from distroml.commands import Entry, Outcome, SubmitJob, decode_entry
+from distroml.consensus import batches, machine
 from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.errors import UNDECODABLE
@@ -38,17 +39,30 @@ class Replica:
         self._events: dict[str, deque[Event]] = {}
         """By job, the one that changed last at the end."""
         self._events_kept = 0
+        self._applied_at = 0.0
+        """The timestamp of the last entry."""
+        self._coming: dict[int, Entry] = {}
+        self._batch: dict[int, machine.Applied] = {}
+        """By index, like ``_coming``: the results of the entries of a batch that listeners have yet to hear of."""
 
     def listen(self, listener: Listener) -> None:
         """Call ``listener(entry, outcome, events)`` after each applied entry.
 
-        Without an entry a snapshot replaced the state: anything may have changed.
+        Without an entry a snapshot replaced the state: anything may have changed. After a submit, the state may already
+        have the jobs of the submits that follow it (``batches``).
         """
         self._listeners.append(listener)
 
     def before_snapshot(self, sync: Callable[[], None]) -> None:
         """Call ``sync`` before a snapshot is taken or installed: no restart replays the entries before it."""
         self._syncs.append(sync)
+
+    def announce(self, entries: Sequence[tuple[int, bytes]]) -> None:
+        """Raft is about to call ``apply`` with each of these, before anything else runs."""
+        self._coming = {}
+        with contextlib.suppress(*UNDECODABLE):  # ``apply`` reports it when its turn comes
+            for index, data in entries:
+                self._coming[index] = decode_entry(data)
 
     def apply(self, index: int, data: bytes) -> None:
         """Apply one committed entry. Total: what cannot be done becomes a refused outcome.
@@ -61,11 +75,13 @@ class Replica:
         if index <= self.state.index:
             return  # Raft may hand an entry again after a restart from a snapshot
         try:
-            entry = decode_entry(data)
+            entry = self._coming.pop(index, None) or decode_entry(data)
         except UNDECODABLE as error:
             raise UnreadableEntry(index, str(error)) from error
-        applied = machine.apply_entry(self.state, index, entry)
-        self.state = applied.state
+        if not self._batch and index + 1 in self._coming and type(entry.command) is SubmitJob:
+            self._begin_batch(index, entry)
+        applied = self._batch.pop(index, None) or machine.apply_entry(self.state, index, entry)
+        self.state, self._applied_at = applied.state, entry.at
         self._keep(applied.events)
         self._tell(entry, applied.outcome, applied.events)
 
@@ -94,6 +110,20 @@ class Replica:
     def recent_events(self, job_id: str) -> Iterable[Event]:
         """The last events of a job in order, at most ``MAX_EVENTS_PER_JOB``."""
         return tuple(self._events.get(job_id, ()))
+
+    def _begin_batch(self, index: int, first: Entry) -> None:
+        entries = [first]
+        while len(entries) < batches.MAX_ENTRIES and (
+            following := self._coming.get(index + len(entries))
+        ):
+            entries.append(following)
+        try:
+            size = batches.batch_size(self.state, entries, self._applied_at)
+            results = batches.apply_batch(self.state, index, entries[:size]) if size > 1 else []
+        except Exception:
+            # One by one, then: only the entry that raises may count as empty, as on nodes that cut batches elsewhere.
+            self._coming, results = {}, []
+        self._batch = dict(enumerate(results, index))
 
     def _sync(self) -> None:
         for sync in self._syncs:

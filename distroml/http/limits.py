@@ -225,9 +225,10 @@ async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
     announced = request.content_length
     if announced is not None and announced > settings.body_max_bytes:
         raise _too_large(settings.body_max_bytes)
-    has_arrived = request.content.is_eof()  # then there is nothing to wait for, and no timer to pay
     try:
-        async with asyncio.timeout(None if has_arrived else settings.body_timeout_s):
+        if request.content.is_eof():  # it has arrived, so there is no timer to pay
+            return _plain(await request.read())
+        async with asyncio.timeout(settings.body_timeout_s):
             return _plain(await request.read())
     except web.HTTPRequestEntityTooLarge:
         raise _too_large(settings.body_max_bytes) from None
@@ -296,7 +297,8 @@ async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
 def _plain(body: bytes) -> bytes:
     try:
         text = decode(body)
-        json_text.parse(text)
+        if not _has_plainly_no_repeats(text):
+            json_text.parse(text)
     except Unreadable as error:
         if error.field is not None:
             raise InvalidSpec(f"The body: {error}.", field=error.field) from None
@@ -304,6 +306,16 @@ def _plain(body: bytes) -> bytes:
     except UNDECODABLE:
         pass  # the typed decoder reports the error later
     return text.encode() or body
+
+
+def _has_plainly_no_repeats(text: str) -> bool:
+    """Whether decoding loses no colon, as it would with a repeated field. Several times as fast as the search for one."""
+    if "\\u003" in text:
+        return False  # it may spell a colon
+    try:
+        return msgspec.json.encode(msgspec.json.decode(text)).count(b":") == text.count(":")
+    except UNDECODABLE:
+        return False
 
 
 def _check_coding(request: web.Request) -> None:
@@ -317,7 +329,7 @@ def _check_coding(request: web.Request) -> None:
 
 def _check_media(request: web.Request) -> None:
     _check_coding(request)
-    if "Content-Type" not in request.headers:
+    if request.headers.get("Content-Type", JSON_TYPE) == JSON_TYPE:
         return
     charset = (request.charset or "utf-8").lower()
     if not _JSON_TYPES.fullmatch(request.content_type) or charset not in (

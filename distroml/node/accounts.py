@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from distroml import levels
-from distroml.commands import Entry, Outcome
+from distroml.commands import Entry, Outcome, SubmitJob
 from distroml.commands.accounts import InstallAdminToken, RecordTokenUse
 from distroml.consensus.disk import RealDisk, write_atomically
 from distroml.errors import TooManyRequests, Unavailable
@@ -58,7 +58,8 @@ class NodeAccounts:
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Replica listener. What is replayed at a start is not logged again."""
-        self._wake.set()
+        if entry is None or type(entry.command) is not SubmitJob:
+            self._wake.set()
         state = self._node.state()
         for record in state.audit.latest:
             if record.index == state.index and self._node.caught_up():

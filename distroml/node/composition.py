@@ -39,6 +39,7 @@ from distroml.node.parts import Parts
 from distroml.node.registration import Registration
 from distroml.node.services import NodeServices
 from distroml.node.tracking import tracking_sources
+from distroml.reports import NodeReport
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_wire import BarrierWire
 from distroml.runtime.agent.doors import Doors
@@ -52,6 +53,7 @@ from distroml.runtime.coordinator.collecting import Collector
 from distroml.runtime.coordinator.log_clock import LogClock
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.observations import Observations
+from distroml.runtime.coordinator.queue_window import only_queues
 from distroml.runtime.coordinator.report_relay import ReportRelay
 from distroml.runtime.coordinator.worker_versions import must_reserve
 from distroml.runtime.folder.service import FolderService
@@ -95,6 +97,7 @@ class Composition:
             links=self.links,
             machine=self.replica,
             settings=raft_settings(settings),
+            clock=time.monotonic,
             first_entry=lambda: first_entry(min(map(self.links.knows, config.voters)), time.time()),
         )
         clock = LogClock(time.time, time.monotonic)
@@ -333,8 +336,7 @@ class Composition:
         self.replica.listen(self.services.authenticator.applied)
         self.replica.listen(self.accounts.applied)
         self.replica.listen(self._on_applied)
-        self.replica.listen(lambda entry, outcome, events: self.coordinator.on_events(events))
-        self.replica.listen(lambda entry, outcome, events: self.collector.on_events(events))
+        self.replica.listen(self.coordinator.on_applied)
         self.raft.on_role(lambda status: self._on_role())
 
     def _warm(self) -> bool:
@@ -343,14 +345,16 @@ class Composition:
     # --- wiring: note and wake, never block ---
 
     def _on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
+        if entry is not None and self.comparison.due(entry.at) and self.registration.done:
+            self._compare(self.replica.state)
+        if only_queues(entry, events):
+            return  # a job that has just entered the queue concerns only the coordinator
         self.links.require(self.replica.state.level)
         self.registration.on_applied()
         self.observations.registered(self.replica.state.nodes)
         self.comparison.keep(self.replica.state.nodes)
-        if entry is not None and self.comparison.due(entry.at) and self.registration.done:
-            self._compare(self.replica.state)
         self._converge_due.set()
-        self.coordinator.kick()
+        self.collector.on_events(events)
         self.barriers.on_applied()
         self.copies.for_workers.on_applied()
         self.blobs.on_applied(outcome.job_id)
@@ -411,8 +415,8 @@ class Composition:
         if received.news:
             self.coordinator.kick()
 
-    def _take_own_report(self, report: object) -> None:
-        self.observations.take(report)  # type: ignore[arg-type]
+    def _take_own_report(self, report: NodeReport) -> None:
+        self.observations.take(report)
         self.coordinator.kick()
 
     def _local_change(self) -> None:

@@ -21,6 +21,7 @@ from distroml.node.endings import (
 )
 from distroml.node.registration import FAREWELL_TIMEOUT_S
 from distroml.node.tracing import start_tracing
+from distroml.runtime.wakeups import wait_and_clear
 
 CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""
@@ -175,10 +176,7 @@ class Node(Composition):
 
     async def _converge(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CONVERGE_S):
-                    await self._converge_due.wait()
-            self._converge_due.clear()
+            await wait_and_clear(self._converge_due, CONVERGE_S)
             began_s = time.monotonic()
             try:
                 self.supervisor.converge(self.replica.state)

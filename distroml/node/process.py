@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -24,6 +25,9 @@ from distroml.node.lifecycle import Node
 from distroml.node.log_lines import LogFormatter
 from distroml.node.registration import Reincarnate
 from distroml.runtime.agent.identity import DataDirectory
+
+GC_OBJECTS = 20_000
+"""New objects between two garbage collections. The requests in flight at once have far more than Python's 700."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -86,6 +90,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         for warning in unknown_variables(os.environ):
             _log.warning("%s", warning)
         open_files.raise_limit()
+        gc.set_threshold(GC_OBJECTS)
+        # Finding these costs more than the rest of a record, and no line of the log shows them.
+        logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
+        logging._srcfile = None
         asyncio.run(_serve(config, json_log))
     except ConfigError as error:
         _fail(error.detail, error.exit_code, json_log)

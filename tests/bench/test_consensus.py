@@ -49,16 +49,28 @@ def loads(rate: float, latency_s: float) -> consensus.Loads:
 
 
 def test_rows_compare_with_etcd_and_aim_at_rate_and_latency() -> None:
-    rows = consensus.rows("writes", [loads(20, 0.002)], [loads(10, 0.004)], [[0.001]])
+    rows = consensus.rows(
+        "writes", [loads(20, 0.002)], [loads(10, 0.004)], [[0.001]], consensus.COMMIT_AIMS
+    )
     assert [row.ratio for row in rows] == [2.0] * 9
     aimed = {row.quantity: row.aim_met for row in rows if row.aim}
     assert aimed == {"writes, 256 clients": True, "writes, 1 client: p50": True}
 
 
+@pytest.mark.parametrize(("rate", "met"), [(4, False), (6, True)])
+def test_submits_aim_at_half_of_etcds_rate(rate: float, met: bool) -> None:
+    own, peer = [loads(rate, 0.002)], [loads(10, 0.004)]
+    rows = consensus.rows("submits", own, peer, [[0.001]], consensus.SUBMIT_AIMS)
+    aimed = {row.quantity: row.aim_met for row in rows if row.aim and row.unit == "1/s"}
+    assert aimed == {"submits, 16 clients": met, "submits, 256 clients": met}
+
+
 def test_without_etcd_one_client_is_held_against_the_disk_and_the_table_says_how_to_get_it() -> (
     None
 ):
-    rows = consensus.rows("writes", [loads(20, 0.002)], [], [[0.001], [0.001]])
+    rows = consensus.rows(
+        "writes", [loads(20, 0.002)], [], [[0.001], [0.001]], consensus.SUBMIT_AIMS
+    )
     beside = {row.quantity: row.ratio for row in rows if row.peer is not None}
     assert beside == {"writes, 1 client: p50": 0.5}
     assert "apt-get install etcd-server" in rows[0].note
@@ -153,7 +165,9 @@ async def test_a_closed_loop_has_one_request_per_client_under_way() -> None:
 
     async with server(serve) as at:
         load = await closed_loop([at], lambda: post("/x", b"{}"), 4, SHORT_S)
-    assert len(load.latencies_s) == seen
+        cut = await closed_loop([at], lambda: post("/x", b"{}"), 4, 60, most=10)
+    assert 10 <= len(cut.latencies_s) < 10 + 4
+    assert len(load.latencies_s) + len(cut.latencies_s) == seen
     assert 1 <= most <= 4
     assert load.wall_s >= SHORT_S
 

@@ -270,3 +270,31 @@ async def test_the_short_way_of_an_answer_gives_the_same_headers(api: Api) -> No
     assert differing - {"date"} == {"x-request-id"}
     last = await api.get("/health", headers={"Connection": "close"})
     assert (last.headers["Connection"], last.body) == ("close", short.body)
+
+
+async def test_the_short_way_of_a_submit_gives_the_same_headers(api: Api) -> None:
+    short = await api.call("POST", "/api/jobs", json={})
+    usual = await api.call("POST", "/api/jobs", json={}, headers={"Connection": "close"})
+    assert (short.status, usual.status) == (201, 201)
+    assert sorted([*short.headers, "Connection"]) == sorted(usual.headers)
+    assert short.headers["Location"] == f"/api/jobs/{short.json['job_id']}"
+    assert int(short.headers["X-DistroML-Index"]) + 1 == int(usual.headers["X-DistroML-Index"])
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        (rb'{"seed": 1, "seed": 1}', "seed"),
+        (rb'{"seed": 1, "s\u0065ed": 2}', "seed"),
+        (rb'{"notes": "a:b", "resources": {"workers": 1, "workers": 2}}', "resources.workers"),
+        (rb'{"notes": "", "notes": "\u003a"}', "notes"),
+    ],
+)
+async def test_a_field_that_is_given_twice_is_refused_however_it_is_spelt(
+    api: Api, body: bytes, field: str
+) -> None:
+    reply = await api.call(
+        "POST", "/api/jobs", data=body, headers={"Content-Type": "application/json"}
+    )
+    assert reply.json["field"] == field
+    assert "given twice" in reply.json["detail"]

@@ -27,7 +27,7 @@ def find_project(state: ClusterState, name: str) -> Project:
 def check_submission(state: ClusterState, spec: JobSpec, code_bytes: int) -> None:
     """Refuse a job that its project could never run, or whose code it has no room for."""
     project = find_project(state, spec.project)
-    if limit := usage.exceeded(project.quota, usage.least_of(spec)):
+    if project.quota != Quota() and (limit := usage.exceeded(project.quota, usage.least_of(spec))):
         raise Refused(
             "quota-exceeded",
             f"The job could never start: project '{project.name}' has a quota of {limit}. "
@@ -58,8 +58,9 @@ def _has_code(state: ClusterState, spec: JobSpec) -> bool:
 def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
     """Under a quota of GPUs a new script that names none sees none: it would use them without being counted."""
     spec, name = job.spec, usage.VISIBLE_GPUS
-    has_quota = find_project(state, job.project).quota.gpus is not None
-    if not has_quota or spec.script is None or name in spec.env or name in spec.secrets:
+    if spec.script is None or name in spec.env or name in spec.secrets:
+        return job
+    if find_project(state, job.project).quota.gpus is None:
         return job
     if len(spec.env) >= MAX_VARIABLES:
         raise Refused(

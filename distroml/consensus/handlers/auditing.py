@@ -83,8 +83,10 @@ def _target(command: Requested) -> str:
     if isinstance(command, StartDatasetTask):
         return f"{command.order.name} {command.job_id}"
     subject = getattr(command, "webhook", command)
-    named = (getattr(subject, field, None) for field in _TARGET_FIELDS)
-    return next((str(one) for one in named if one), "")
+    for field in _TARGET_FIELDS:
+        if named := getattr(subject, field, None):
+            return str(named)
+    return ""
 
 
 def _project(state: ClusterState, command: Requested) -> str:

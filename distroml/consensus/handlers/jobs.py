@@ -70,7 +70,7 @@ def _name_of(actor: Actor | None) -> str:
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
     """The state with one more job in it. Raises Refused where there is no room."""
     removed = _to_make_room(state)
-    jobs = without_jobs(state, removed)
+    jobs = state.jobs if context.in_place and not removed else without_jobs(state, removed)
     event = new_event(
         context,
         "state",
@@ -80,7 +80,7 @@ def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
         generation=0,
     )
     jobs[job.job_id] = job
-    gone = (new_event(context, "removed", job_id=job_id) for job_id in removed)
+    gone = [new_event(context, "removed", job_id=job_id) for job_id in removed]
     return Change(replace(state, jobs=jobs), (*gone, event), job.job_id)
 
 

@@ -13,7 +13,7 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from distroml.commands import CommitCheckpoint, Entry, Outcome
+from distroml.commands import CommitCheckpoint, Entry, Outcome, SubmitJob
 from distroml.consensus.state import ClusterState
 from distroml.model import Event
 from distroml.runtime.coordinator.incident_traces import newly_closed
@@ -53,7 +53,7 @@ class Tally(Collector):
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Replica listener. Without an entry a snapshot replaced the state, in which nothing happened."""
         before, self._seen = self._seen, self._state()
-        if entry is None or not self._caught_up():
+        if entry is None or type(entry.command) is SubmitJob or not self._caught_up():
             return
         job = self._seen.jobs.get(outcome.job_id or "")
         if job is None:

@@ -21,7 +21,7 @@ from distroml.http.auth.authenticator import LastToken
 from distroml.http.server.crowd import refusal
 from distroml.http.services import Services
 
-_USUAL = ("GET", HttpVersion11, 200)
+_USUAL = {("GET", HttpVersion11, 200): "200 OK", ("POST", HttpVersion11, 201): "201 Created"}
 _log = logging.getLogger(__name__)
 
 
@@ -52,28 +52,30 @@ class Request(web.Request):
         """Of its connection."""
         return self._protocol.last_token
 
-    def usual_head(self, size_bytes: int) -> bytes:
+    def usual_head(self, status: str, size_bytes: int, location: str | None) -> bytes:
         """What aiohttp and ``_prepare_hook`` would send before that much JSON."""
         services = self._protocol.services
-        shared = _shared_head(services.name, services.state().index, int(time.time()))
+        shared = _shared_headers(services.name, int(time.time()))
         request_id = self._state.get(problems.REQUEST_ID) or problems.new_request_id()
+        place = "" if location is None else f"Location: {location}\r\n"
         return (
-            f"{shared}X-Request-Id: {request_id}\r\nContent-Length: {size_bytes}\r\n\r\n".encode()
-        )
+            f"HTTP/1.1 {status}\r\n{shared}{place}X-DistroML-Index: {services.state().index}\r\n"
+            f"X-Request-Id: {request_id}\r\nContent-Length: {size_bytes}\r\n\r\n"
+        ).encode()
 
 
 @lru_cache(maxsize=1)
-def _shared_head(node: str, index: int, at: int) -> str:
+def _shared_headers(node: str, at: int) -> str:
     return (
-        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
-        f"Date: {formatdate(at, usegmt=True)}\r\nServer: {SERVER_SOFTWARE}\r\n"
-        f"X-DistroML-Node: {node}\r\nX-DistroML-Index: {index}\r\n"
+        f"Content-Type: application/json\r\nDate: {formatdate(at, usegmt=True)}\r\n"
+        f"Server: {SERVER_SOFTWARE}\r\nX-DistroML-Node: {node}\r\n"
         "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n"
     )
 
 
 class JsonResponse(web.Response):
-    """Encoded JSON. The commonest answer, a plain 200 to a GET, is sent without aiohttp working out its headers.
+    """Encoded JSON. The commonest answers, a plain 200 to a GET and 201 to a POST, are sent without aiohttp working out
+    their headers.
 
     That saves an eighth of a small request. Every other answer takes the usual way.
     """
@@ -82,18 +84,20 @@ class JsonResponse(web.Response):
         super().__init__(status=status, body=encoded, content_type=limits.JSON_TYPE)
 
     async def prepare(self, request: Any) -> AbstractStreamWriter | None:
-        body = self._body
+        body, location = self._body, self._headers.get(hdrs.LOCATION)
+        status = _USUAL.get((request.method, request.version, self._status))
         if (
-            (request.method, request.version, self._status) != _USUAL
+            status is None
             or not request.keep_alive
-            or len(self._headers) > 1
+            or len(self._headers) > (1 if location is None else 2)
+            or not (location or "").isprintable()
             or self._cookies
             or self._keep_alive is not None
             or type(body) is not bytes
         ):
             return await super().prepare(request)
         self._keep_alive = self._eof_sent = True
-        await request.writer.write_eof(request.usual_head(len(body)) + body)
+        await request.writer.write_eof(request.usual_head(status, len(body), location) + body)
         return None
 
 

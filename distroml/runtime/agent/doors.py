@@ -21,6 +21,7 @@ from distroml.consensus.frames import Address
 from distroml.model import GONE, Node
 from distroml.reports import NodeReport, Reach
 from distroml.runtime.agent.reach import RETRY_MOST_S, Other, ReachTable, names_of
+from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
 LOOK_S = 0.5
@@ -111,10 +112,7 @@ class Doors:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await self._due.wait()
-            self._due.clear()
+            await wait_and_clear(self._due, LOOK_S)
             await self._open()
             nodes, linked = self._nodes(), self._links.connected_peers()
             gone = {name for name, node in nodes.items() if node.status in GONE}

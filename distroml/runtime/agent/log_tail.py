@@ -154,6 +154,8 @@ class LogTail:
     def _read(self, limit: int, behind: int) -> tuple[int, bytes]:
         """How many bytes were passed over, and the next ones."""
         try:
+            if self.path.stat().st_size == self._offset:
+                return 0, b""  # as mostly, and one system call instead of six
             with self.path.open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
                 if size < self._offset:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -19,6 +18,7 @@ from distroml.reports import NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.runtime.coordinator.worker_versions import for_others
+from distroml.runtime.wakeups import wait_and_clear
 
 GATHER_S = 0.001
 """How long a report waits for what belongs to the same change: workers that were killed together, a rank's keys."""
@@ -80,6 +80,7 @@ class Reporter:
         self._usage = Usage(self._capacity)
         self._sequence = 0
         self._kicked = asyncio.Event()
+        self._has_news = False
         self.task: asyncio.Task[None] | None = None
         """Runs from ``start`` to ``stop``."""
         self.draining = False
@@ -98,6 +99,7 @@ class Reporter:
 
     def kick(self) -> None:
         """Something changed: report soon."""
+        self._has_news = True
         self._kicked.set()
 
     def send_now(self) -> None:
@@ -112,11 +114,11 @@ class Reporter:
         loop = asyncio.get_running_loop()
         due_s = loop.time()
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._interval_s):
-                    await self._kicked.wait()
+            await wait_and_clear(self._kicked, self._interval_s)
+            if self._has_news:
                 await asyncio.sleep(max(GATHER_S, due_s - loop.time()))
-            self._kicked.clear()
+                self._kicked.clear()
+                self._has_news = False
             began_s = loop.time()
             try:
                 self.send_now()

@@ -107,7 +107,7 @@ class Archiver:
             self._snapshots += 1
             for job_id in before.jobs.keys() - after.jobs.keys():
                 self._add(run_in(before, before.jobs[job_id]), None)
-        elif before.jobs is not after.jobs:
+        elif events or before.jobs is not after.jobs:
             named = {outcome.job_id, *(event.job_id for event in events)}
             for run, change in changes_of(before, after, filter(None, named), entry.at):
                 self._add(run, change)

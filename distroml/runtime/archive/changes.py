@@ -66,6 +66,8 @@ def changes_of(
     """Those of the jobs that one entry changed or removed."""
     for job_id in job_ids:
         old, new = before.jobs.get(job_id), after.jobs.get(job_id)
+        if new is not None and new.submit_index == after.index:
+            old = None  # within a batch of submits, ``before`` has it already
         if new is not None and new is not old:
             change = _between(old, new, after.index, at)
             yield run_in(after, new), None if change == Change(index=after.index, at=at) else change

@@ -16,7 +16,6 @@ finish (``is_deleting``).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -40,6 +39,7 @@ from distroml.runtime.coordinator.garbage import (
     has_orphans,
     needed,
 )
+from distroml.runtime.wakeups import wait_and_clear
 
 LOOK_S = 2.0
 """Pause between two rounds; a retirement starts one at once."""
@@ -156,10 +156,7 @@ class Collector:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await self._kicked.wait()
-            self._kicked.clear()
+            await wait_and_clear(self._kicked, LOOK_S)
             try:
                 self._begin()
             except Exception:  # one bad look must not end collection
@@ -229,11 +226,11 @@ class Collector:
             left -= deleted
 
     def _is_due(self, job: Job) -> bool:
+        if not (job.generation or job.removed):
+            return False  # it has written nothing here
         name = job.spec.checkpointing.store
         if name != LOCAL and not self._leads():
             return False
-        if not (job.generation or job.removed):
-            return False  # it has written nothing here
         trouble = self._troubles.get(name)
         if trouble is not None and self._monotonic() < trouble.until_s:
             return False

@@ -340,6 +340,8 @@ def _sighting(before: Sighting | None, job: Job, facts: Facts, now_s: float) -> 
             still_since_s=now_s,
         )
     same = before.status is job.status
+    if same and job.generation is None:
+        return before  # it has never had workers, like the hundreds that may wait with it
     generations = [one for one in (job.generation, job.outgoing) if one is not None]
     by_generation = [ranks_of(job, one, facts) for one in generations]
     seen = [fact for ranks in by_generation for fact in ranks.values()]

@@ -12,19 +12,18 @@ afterwards the next turn looks at what became of it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from msgspec import Struct
 
-from distroml.commands import AnyCommand, Outcome, RegisterNode, SetNodeStatus
+from distroml.commands import AnyCommand, Entry, Outcome, RegisterNode, SetNodeStatus
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
-from distroml.model import GONE, WAITING, Event
+from distroml.model import GONE, WAITING, Event, JobStatus
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.coordinator.committing import Committer
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
@@ -33,19 +32,24 @@ from distroml.runtime.coordinator.failure_detector import DetectorSettings, List
 from distroml.runtime.coordinator.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.observations import Observations
-from distroml.runtime.coordinator.queue_window import present_part
+from distroml.runtime.coordinator.queue_window import PresentPart, only_queues
 from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
 from distroml.runtime.coordinator.run_clocks import RunClocks
 from distroml.runtime.coordinator.storage_quota import StorageMeter
+from distroml.runtime.wakeups import wait_and_clear
 
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
+FOLLOWER_TURN_S = 0.5
+"""The same on other nodes, whose turns only tell that the event loop runs (``STALL_S``)."""
 PAUSE_PER_TURN = 3.0
 """Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter
 of the loop at most."""
 FREE_TURN_S = 0.01
 """Shorter turns need no pause: a recovery waits for the next one."""
 MAX_PAUSE_S = 0.5
+SHORT_QUEUE = 32
+"""With more QUEUED jobs than these, a submit waits for the next regular one: a sweep would start one for each job."""
 STALL_S = 1.0
 """A loop that stood still for longer has not listened: silence in that time proves nothing."""
 PROPOSE_TIMEOUT_S = 5.0
@@ -84,6 +88,26 @@ class CoordinatorSettings(Struct, frozen=True, kw_only=True):
 
     detector: DetectorSettings = DetectorSettings()
     reconciler: ReconcilerSettings = ReconcilerSettings()
+
+
+class _Waiting(Mapping[str, str]):
+    """Reasons by job, found only when they are asked for: a response needs one, and thousands may wait."""
+
+    def __init__(self, state: ClusterState, waits_for: Callable[[str], str | None]) -> None:
+        self._jobs, self._waits_for = state.jobs, waits_for
+
+    def __getitem__(self, job_id: str) -> str:
+        job = self._jobs.get(job_id)
+        reason = self._waits_for(job_id) if job and job.status in WAITING else None
+        if reason is None:
+            raise KeyError(job_id)
+        return reason
+
+    def __iter__(self) -> Iterator[str]:
+        return (job_id for job_id in self._jobs if job_id in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 class Coordinator:
@@ -130,12 +154,14 @@ class Coordinator:
         )
         self._clocks = RunClocks()
         self._storage = StorageMeter()
-        self._window: tuple[ClusterState, int, ClusterState] | None = None
-        """Cache: a state, the index that all nodes had applied, and the part of that state that
-        turns look at."""
+        self._present = PresentPart()
+        self._queued = 0
+        """In the last turn."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
-        self._waiting: dict[str, str] = {}
+        self._reasons: dict[str, str] = {}
+        self._reasons_of = (replica.state, replica.state)
+        """The state that ``_reasons`` were found for, and the part of it that they cover."""
         self._waiting_until_s = float("-inf")
         self._under_way: set[str] = set()
         self._left_alone: dict[str, float] = {}
@@ -143,6 +169,7 @@ class Coordinator:
         self._term = 0
         self._leader_since_s = 0.0
         self._awake_since_s = 0.0
+        self._awake_at_s = time.monotonic()
         self.decisions: dict[str, int] = {}
         """Decisions taken by this node while it led, by command."""
 
@@ -159,11 +186,23 @@ class Coordinator:
         await self._committer.stop()
 
     def kick(self) -> None:
-        """Something changed: take a turn soon."""
-        self._kicked.set()
+        """Something changed: take a turn soon, if this node leads or did so in its last one."""
+        if self._facts is not None or self._raft.is_leader:
+            self._kicked.set()
+        else:
+            self._note_awake(time.monotonic())
+
+    def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
+        """Replica listener."""
+        self._present.applied(self._replica.state, entry, events)
+        if not only_queues(entry, events):
+            self.on_events(events)
+            self.kick()
+        elif self._facts is not None and self._queued <= SHORT_QUEUE:
+            self.kick()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
-        """Replica listener: when runs start, and which checkpoint is the ``LATEST`` of its run.
+        """Note when runs start, and which checkpoint is the ``LATEST`` of its run.
 
         That is the newest one, also when a newer one was removed.
         """
@@ -175,42 +214,49 @@ class Coordinator:
             if event.job_id is not None and _moves_latest(event, self._replica.state):
                 self._committer.committed(event.job_id)
 
-    def waiting(self) -> dict[str, str]:
+    def waiting(self) -> Mapping[str, str]:
         """Why QUEUED and RECOVERING jobs do not go on, as this node sees it; any node may answer."""
+        return _Waiting(self._replica.state, self._waits_for)
+
+    def _waits_for(self, job_id: str) -> str | None:
+        state = self._replica.state
+        if self._present.leaves_out(state, job_id):
+            return FAR_BEHIND
         if time.monotonic() >= self._waiting_until_s:
             now = Now(self._clock.now(), time.monotonic())
             before = self._facts or self._watched or Facts(nodes={})
-            state, seen = self._replica.state, self._seen_state()
+            seen = self._seen_state()
             self._watched = self._look(seen, before, now)
-            left_out = state.jobs.keys() - seen.jobs.keys()
-            behind = {one: FAR_BEHIND for one in left_out if state.jobs[one].status in WAITING}
-            self._waiting = behind | waiting_reasons(
-                seen, self._watched, now, self._settings.reconciler
-            )
+            self._reasons = waiting_reasons(seen, self._watched, now, self._settings.reconciler)
+            self._reasons_of = (state, seen)
             took_s = time.monotonic() - now.monotonic_s
             self._waiting_until_s = now.monotonic_s + WAITING_AGE_S + PAUSE_PER_TURN * took_s
-        return self._waiting
+        whole, seen = self._reasons_of
+        was_left_out = job_id not in seen.jobs and job_id in whole.jobs
+        is_behind = was_left_out and whole.jobs[job_id].status in WAITING
+        return FAR_BEHIND if is_behind else self._reasons.get(job_id)
 
     async def _run(self) -> None:
-        last_s = time.monotonic()
+        self._awake_at_s = time.monotonic()
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TURN_S):
-                    await self._kicked.wait()
-            self._kicked.clear()
+            await wait_and_clear(self._kicked, TURN_S if self._raft.is_leader else FOLLOWER_TURN_S)
             now_s = time.monotonic()
-            if now_s - last_s > STALL_S:
-                self._awake_since_s = now_s
+            self._note_awake(now_s)
             try:
                 self._turn(Now(self._clock.now(), now_s))
             except Exception:  # a defect in one turn must not end coordination
                 _log.exception("a turn of the coordinator failed")
-            last_s = time.monotonic()
-            took_s = last_s - now_s
-            if took_s > STALL_S:
-                self._awake_since_s = last_s
-            pause_s = PAUSE_PER_TURN * took_s if took_s > FREE_TURN_S else 0.0
-            await asyncio.sleep(min(pause_s, MAX_PAUSE_S))
+            self._note_awake(time.monotonic())
+            took_s = self._awake_at_s - now_s
+            if took_s > FREE_TURN_S:
+                await asyncio.sleep(min(PAUSE_PER_TURN * took_s, MAX_PAUSE_S))
+            elif self._kicked.is_set():
+                await asyncio.sleep(0)
+
+    def _note_awake(self, now_s: float) -> None:
+        if now_s - self._awake_at_s > STALL_S:
+            self._awake_since_s = now_s
+        self._awake_at_s = now_s
 
     def _turn(self, now: Now) -> None:
         if self._facts is not None and not (self._raft.is_leader and self._raft.term == self._term):
@@ -223,17 +269,16 @@ class Coordinator:
             _log.info("%s coordinates now (term %d)", self._node, self._term)
         state, settings = self._seen_state(), self._settings.reconciler
         self._facts = self._look(state, self._facts, now)
-        self._clock.hold(any(map(is_measured, state.active_jobs())))
+        active = state.active_jobs()
+        self._queued = [job.status for job in active].count(JobStatus.QUEUED)
+        self._clock.hold(any(map(is_measured, active)))
         decisions = reconcile(state, self._facts, now, settings)
         decisions = with_next_generations(state, self._facts, now, settings, decisions)
         self._carry_out(decisions, now.monotonic_s)
 
     def _seen_state(self) -> ClusterState:
         state = self._replica.state
-        applied = self._applied_by_all(state)
-        if self._window is None or self._window[0] is not state or self._window[1] != applied:
-            self._window = (state, applied, present_part(state, applied))
-        return self._window[2]
+        return self._present.of(state, self._applied_by_all(state))
 
     def _applied_by_all(self, state: ClusterState) -> int:
         """The index up to which all nodes that may have workers have applied the log, by their

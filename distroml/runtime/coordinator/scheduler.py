@@ -134,6 +134,7 @@ class _Pass:
         self.tenants = dict(tenants)
         self._left = {host.node: host for host in hosts}
         self._groups = companies(self._left.values())
+        self._slots = sum(one.slots for one in self._left.values())
         self._total = returning_slots + sum(
             one.slots for one in self._left.values() if not one.closed
         )
@@ -216,7 +217,7 @@ class _Pass:
     def _place(self, request: Request) -> str:
         placed = (
             None
-            if self._blocked
+            if self._blocked or request.least > self._slots
             else place_alike(self._capped(request), self._left.values(), self._groups)
         )
         if placed is None:

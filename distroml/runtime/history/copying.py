@@ -36,6 +36,7 @@ from distroml.runtime.history.sync import (
     Records,
     Span,
 )
+from distroml.runtime.wakeups import wait_and_clear
 
 log = logging.getLogger(__name__)
 
@@ -135,10 +136,7 @@ class HistoryReplicator:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S):
-                    await self._wake.wait()
-            self._wake.clear()
+            await wait_and_clear(self._wake, TICK_S)
             try:
                 self.tick()
             except Exception:  # a defect must not end replication for good

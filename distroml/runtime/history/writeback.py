@@ -21,6 +21,7 @@ from distroml.runtime.history.outline import fold
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.segments import write_at
 from distroml.runtime.history.streams import Stream, StreamWrite
+from distroml.runtime.wakeups import wait_and_clear
 
 log = logging.getLogger(__name__)
 
@@ -138,11 +139,8 @@ class Writeback:
     async def _run(self) -> None:
         while True:
             await self._wake.wait()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._flush_s):
-                    await self._hurry.wait()
+            await wait_and_clear(self._hurry, self._flush_s)
             self._wake.clear()
-            self._hurry.clear()
             batch, doomed = self._take(), self._take_doomed()
             loop = asyncio.get_running_loop()
             write = loop.run_in_executor(self._thread, _write, batch, doomed)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distroml.commands import CancelJob
+from distroml.commands import AnyCommand, CancelJob, Entry
 from distroml.consensus.state import ClusterState
 from distroml.model import JobStatus
 from distroml.runtime.coordinator.placement import Host, Request
-from distroml.runtime.coordinator.queue_window import present_part, queue_window
+from distroml.runtime.coordinator.queue_window import PresentPart, present_part, queue_window
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
 from tests.builders import Log, form, members, node, submit
 
@@ -77,3 +77,36 @@ def test_jobs_that_ended_are_seen_until_all_nodes_know_of_it() -> None:
 def test_jobs_that_never_fit_hide_nobody() -> None:
     state = queue_of([(99, 5)] * 10 + [(1, 0)])
     assert "job-10" in queue_window(state, 2).jobs
+
+
+_JOB_IDS = st.integers(0, 11).map("job-{}".format)
+_SUBMITS = st.builds(submit, _JOB_IDS, workers=st.sampled_from([1, 3]), priority=st.integers(0, 1))
+_OTHERS = st.builds(CancelJob, job_id=_JOB_IDS, reason=st.just("r")) | st.just(node("b", slots=2))
+
+
+@given(st.lists(st.tuples(st.one_of(_SUBMITS, _SUBMITS, _OTHERS), st.integers(0, 3)), max_size=25))
+def test_a_present_part_that_is_kept_equals_one_that_is_found_anew(
+    steps: list[tuple[AnyCommand, int]],
+) -> None:
+    log, kept = Log(), PresentPart(window=2)
+    log.ok(node("a", slots=2))
+    for command, lag in steps:
+        kept.applied(
+            (applied := log(command)).state, Entry("a", 1, 1, 1, 1.0, command), applied.events
+        )
+        for by_all in (log.state.index - lag, log.state.index - 1):
+            part = present_part(log.state, by_all, 2)
+            assert kept.of(log.state, by_all) == part
+
+
+def test_a_job_that_is_submitted_behind_the_window_needs_no_look_at_the_others() -> None:
+    log, kept = Log(), PresentPart(window=2)
+    log.state = queue_of([(1, 0)] * 3)
+    log.sequence = log.state.index
+    before = kept.of(log.state, 0).jobs
+    for job_id, priority, is_behind in (("late", 0, True), ("urgent", 1, False)):
+        command = submit(job_id, workers=1, priority=priority)
+        applied = log(command)
+        kept.applied(log.state, Entry("a", 1, 1, 1, 1.0, command), applied.events)
+        assert kept.leaves_out(log.state, job_id) is is_behind
+        assert (kept.of(log.state, 0).jobs is before) is is_behind
