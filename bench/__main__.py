@@ -131,7 +131,9 @@ def result_file(name: str, quick: bool) -> Path:
 def listing() -> str:
     """The benchmarks, one per line."""
     lines = [f"  {name:10} {line}" for name, line in BENCHMARKS.items()]
-    return "\n".join(["python -m bench NAME [--quick] [--only PART,...] [--json FILE]", *lines])
+    return "\n".join(
+        ["python -m bench NAME [--quick] [--only PART,...] [--rounds N] [--json FILE]", *lines]
+    )
 
 
 def _module(name: str) -> ModuleType:

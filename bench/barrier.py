@@ -20,7 +20,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bench.control_plane import SLOTS, ControlPlane, control_plane
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.players import Player, playing
 from bench.table import RUST_PEER, Aim, Row, compare, percentile
 
@@ -177,6 +177,7 @@ def _meeting(
     )
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "hundred": hundred,
     "thousand": thousand,
@@ -184,8 +185,8 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    scale = QUICK if quick else FULL
+    scale = with_rounds(QUICK if quick else FULL, rounds, "repetitions")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -21,7 +21,7 @@ from msgspec import Struct
 from bench import commits
 from bench.live_job import cluster_at
 from bench.object_store import uploads
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.players import Player, playing
 from bench.processes import Broken
 from bench.table import RUST_PEER, Aim, Row, compare, median, percentiles
@@ -308,6 +308,7 @@ async def rate(bench: Bench[Scale]) -> list[Row]:
     ]  # fmt: skip
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "save": save,
     "stall": stall,
@@ -321,10 +322,11 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named; rows and what failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)
 
 
 def _turns(kinds: Sequence[str], number: int) -> list[str]:

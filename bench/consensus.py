@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from bench import etcd
 from bench.http_load import Load, closed_loop, post
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.raft_trio import RaftTrio
 from bench.table import Aim, Row, compare
 from bench.writes import PEER, appends
@@ -181,11 +181,13 @@ def rows(
     return found
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {"http": http, "raft": raft}
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)

@@ -16,7 +16,7 @@ from typing import Any
 from msgspec import Struct
 
 from bench.control_plane import SLOTS, ControlPlane, control_plane
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
 from bench.table import RUST_PEER, Aim, Row, compare, percentile
 
@@ -198,12 +198,13 @@ def _row(
     )
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {"steady": steady, "rate": rate}
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    scale = QUICK if quick else FULL
+    scale = with_rounds(QUICK if quick else FULL, rounds, "windows", "searches")
     return await run_parts(PARTS, only, scale, directory, say)

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from bench.http_load import closed_loop, get
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.players import playing
 from bench.processes import exact_cpu_s
 from bench.running_jobs import running_jobs
@@ -121,6 +121,7 @@ async def submit_jobs(cluster: LocalCluster, jobs: int) -> tuple[str, list[str]]
         return token, [f"/api/jobs/{job_id}" for job_id in job_ids]
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "open": partial(_measure, auth=False),
     "tokens": partial(_measure, auth=True),
@@ -129,7 +130,8 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "runs")
+    return await run_parts(PARTS, only, scale, directory, say)

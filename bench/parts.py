@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bench.table import Row
 
 Say = Callable[[str], None]
 """Tells what is being measured."""
 S = TypeVar("S")
+T = TypeVar("T", bound=Struct)
 
 
 class Bench(Struct, Generic[S], frozen=True, kw_only=True):
@@ -26,6 +28,11 @@ class Bench(Struct, Generic[S], frozen=True, kw_only=True):
 
 
 Part = Callable[[Bench[S]], Awaitable[list[Row]]]
+
+
+def with_rounds(scale: T, rounds: int | None, *fields: str) -> T:
+    """The scale with ``--rounds``, if that was given, in the fields that count its rounds."""
+    return scale if rounds is None else replace(scale, **dict.fromkeys(fields, rounds))
 
 
 async def run_parts(

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from bench import goodput as under_fire
 from bench import live_job, throughput, torchft, torchrun
 from bench.live_job import ENDLESS_EPOCHS, PHASES, WORKERS, LiveJob, Recovery, cluster_at
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import exact_cpu_s
 from bench.table import Aim, Row, Values, alone, compare, median, percentiles
 from bench.workloads import GLOBAL_BATCH, MILLION, TWENTY_FIVE_MILLION, Workload
@@ -352,6 +352,7 @@ def _lost(what: str, found: Sequence[Recovery]) -> Row:
     return replace(row, runs=len(found))
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "kill": kill,
     "stop": stop,
@@ -363,7 +364,8 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "peer_kills", "throughput_runs")
+    return await run_parts(PARTS, only, scale, directory, say)

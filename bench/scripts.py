@@ -132,11 +132,13 @@ async def _files_wanted(cluster: LocalCluster, code: Path) -> int:
         return len((await answer.json())["missing"])
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[int]] = {"kill": kill, "start": start, "resubmit": resubmit}
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK_ROUNDS if quick else ROUNDS, directory, say)
+    rounds = rounds or (QUICK_ROUNDS if quick else ROUNDS)
+    return await run_parts(PARTS, only, rounds, directory, say)

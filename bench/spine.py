@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bench import ours, starts, throughput, torchrun, writes
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.table import Aim, Row, compare
 from bench.workloads import MILLION, SMALL
 from distroml.local_cluster import LocalCluster
@@ -146,6 +146,7 @@ async def _one_node(bench: Bench[Scale]) -> AsyncIterator[LocalCluster]:
         yield cluster
 
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "start": start,
     "submit": submit,
@@ -155,7 +156,15 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(
+        QUICK if quick else FULL,
+        rounds,
+        "start_runs",
+        "first_step_runs",
+        "throughput_runs",
+        "write_rounds",
+    )
+    return await run_parts(PARTS, only, scale, directory, say)

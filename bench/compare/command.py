@@ -6,20 +6,21 @@ import shutil
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from bench.compare import datasets, reads, saves, submits, training
 from bench.compare.report import Comparison, Row, row_of, title
-from bench.compare.sides import CHECKOUT, Commits, Side, prepare
+from bench.compare.sides import CHECKOUT, Commits, Side, files_at, prepare
 from bench.compare.stage import Scale, Setup, Stage
 from bench.compare.turns import take_turns
 from bench.compare.verdict import MIN_ROUNDS
 from bench.data.samples import Corpus
 from bench.parts import Say
 from bench.table import environment
-from tests.compat.versions import ROOT, package_at
+from tests.compat.versions import ROOT
 
 PARTS = ("recovery", "steps", "submit", "read", "save", "data")
 OPTIONS = frozenset({"rounds"})
@@ -30,6 +31,7 @@ LIMIT_S = 540.0
 
 FULL = Scale(
     rounds=10,
+    more_rounds=10,
     kills=3,
     steps_s=2.0,
     submit_s=1.0,
@@ -40,6 +42,7 @@ FULL = Scale(
 )
 QUICK = Scale(
     rounds=4,
+    more_rounds=4,
     kills=3,
     steps_s=1.0,
     submit_s=0.5,
@@ -58,17 +61,19 @@ async def run(
     only: tuple[str, ...] = (),
     rounds: int | None = None,
 ) -> Comparison:
-    """All parts, or those named. More ``rounds`` than usual get more time too.
+    """All parts, or those named. ``rounds`` is exact, and more than usual get more time too.
 
     Raises:
         Broken: a package does not compile.
+        Unusable: git cannot give the files of the commit.
     """
     began_s, started_at, facts = time.monotonic(), datetime.now(UTC), environment(directory)
     scale = QUICK if quick else FULL
-    scale = replace(scale, rounds=rounds or scale.rounds)
+    if rounds is not None:
+        scale = replace(scale, rounds=rounds, more_rounds=0)
     say(title(commits))
     sides = (
-        prepare(commits.base, package_at(commits.base).path, directory / "old"),
+        prepare(commits.base, files_at(commits.base), directory / "old"),
         prepare(CHECKOUT, ROOT, directory / "new"),
     )
     deadline_s = began_s + LIMIT_S * max(1, scale.rounds / FULL.rounds)
@@ -120,14 +125,20 @@ async def measure(
         for setup in setups:
             setup.directory.mkdir(parents=True)
         say(f"{name}: starting")
-        taken = await take_turns(stage, setups, limit_s, lambda text, of=name: say(f"{of}: {text}"))  # type: ignore[misc]
+        taken = await take_turns(stage, setups, limit_s, partial(_say_of, name, say))
         shutil.rmtree(place)
         rows += [row_of(figure, () if taken.error else taken.values) for figure in stage.figures]
         if taken.error:
-            failures[name] = f"{taken.error}\nRepair that side, or leave this part out with --only."
+            failures[name] = (
+                f"{taken.error}\nRepair that side, name another commit, or leave this part out with --only."
+            )
         elif len(taken.values) < MIN_ROUNDS:
             failures[name] = (
-                f"{len(taken.values)} rounds fitted into its {limit_s:.0f} s, and a verdict needs {MIN_ROUNDS}. "
+                f"only {len(taken.values)} of the {MIN_ROUNDS} rounds that a verdict needs fitted into {limit_s:.0f} s. "
                 "Use a quiet machine, or give it all the time with --only."
             )
     return rows, not_measurable, failures
+
+
+def _say_of(name: str, say: Say, text: str) -> None:
+    say(f"{name}: {text}")

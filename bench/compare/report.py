@@ -68,16 +68,16 @@ def conclusion(comparison: Comparison) -> list[str]:
     lines += [f"Not measurable: {part}: {why}." for part, why in comparison.not_measurable.items()]
     lines += [f"FAILED: {part}: {why}" for part, why in comparison.failures.items()]
     if noisy := [
-        row.figure.quantity
+        f"{row.figure.quantity} (measured: {verdict.loss:.2f})"
         for row, verdict in judged
         if verdict.outcome == "no clear difference" and verdict.high >= NOISY
     ]:
         lines.append(
-            f"Too noisy to rule out a loss of {NOISY - 1:.0%}: {'; '.join(noisy)}. "
+            f"Too noisy to rule out a loss of {NOISY}: {'; '.join(noisy)}. "
             "Use a quiet machine, or --only with more --rounds."
         )
     worse = [
-        f"{row.figure.quantity}: {verdict.loss:.2f} times "
+        f"{row.figure.quantity}, by a factor of {verdict.loss:.2f} "
         f"({digits(median(row.base))} to {digits(median(row.checkout))} {row.figure.unit})"
         for row, verdict in judged
         if verdict.outcome == "worse"
@@ -100,8 +100,8 @@ def show(comparison: Comparison, console: Console) -> None:
     """Print the table, with medians of the rounds, and then the conclusion."""
     table = Table(title=title(comparison.commits) + (", quick" if comparison.quick else ""))
     for heading in ("part", "figure", "unit"):
-        table.add_column(heading)
-    for heading in (comparison.commits.base, CHECKOUT, "loss", "99 % interval", "rounds"):
+        table.add_column(heading, no_wrap=heading == "figure")
+    for heading in (comparison.commits.base, "checkout", "loss", "99 % interval", "rounds"):
         table.add_column(heading, justify="right")
     table.add_column("verdict")
     for row in comparison.rows:

@@ -16,7 +16,7 @@ from bench.processes import exact_cpu_s
 GIB = 2**30
 RATE = Figure("save", "save of a checkpoint", "GB/s", "higher")
 CPU = Figure("save", "CPU time of a save", "s/GiB", "lower")
-STALL = Figure("save", "stall of the step loop for a save", "s/GiB", "lower")
+STALL = Figure("save", "stall for a save", "s/GiB", "lower")
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bench.compare import sitecustomize
 from bench.processes import Broken, parent_of, run_to_end
-from tests.compat.versions import FIRST, ROOT
+from tests.compat.versions import FIRST, ROOT, NotInClone, package_at
 
 COMPILE_TIMEOUT_S = 120.0
 CHECKOUT = "this checkout"
@@ -54,6 +54,18 @@ def commits(wanted: str, root: Path = ROOT) -> Commits:
         )
     changed = _git(root, "status", "--porcelain", "--untracked-files=normal", "distroml").stdout
     return Commits(base=base, head=_hash(root, "HEAD"), dirty=bool(changed))
+
+
+def files_at(commit: str) -> Path:
+    """A folder that has the ``distroml/`` of that commit.
+
+    Raises:
+        Unusable: git cannot give it.
+    """
+    try:
+        return package_at(commit).path
+    except NotInClone as error:
+        raise Unusable(f"{error}. Name a commit that has distroml/, in a whole clone.") from None
 
 
 def _hash(root: Path, name: str) -> str:

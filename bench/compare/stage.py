@@ -16,9 +16,11 @@ from distroml.local_cluster import LocalCluster
 
 
 class Scale(Struct, frozen=True, kw_only=True):
-    """How much is measured. All but ``rounds`` is of one turn."""
+    """How much is measured. All but the rounds is of one turn."""
 
     rounds: int
+    more_rounds: int
+    """Follow if a figure looks worse, but not clearly."""
     kills: int
     steps_s: float
     submit_s: float

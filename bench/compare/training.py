@@ -18,13 +18,13 @@ from bench.recovery import agent_shares, endless, signalling
 from bench.table import median
 from distroml.local_cluster import LocalCluster
 
-RECOVERY = Figure("recovery", "kill of a rank to the next step, p50", "s", "lower")
+RECOVERY = Figure("recovery", "kill to the next step, p50", "s", "lower")
 PHASES = {
     phase: Figure("recovery", phase.replace("_", " "), "ms", "lower", judged=False)
     for phase in live_job.PHASES
 }
 STEPS = Figure("steps", f"steps of {live_job.WORKERS} ranks", "1/s", "higher")
-AGENT = Figure("steps", f"CPU time of an agent, mean of {live_job.NODES}", "% of a core", "lower")
+AGENT = Figure("steps", "mean CPU time of an agent", "% of a core", "lower")
 
 
 @asynccontextmanager

@@ -4,51 +4,65 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 
 from msgspec import Struct
 
-from bench.compare.stage import Setup, Stage, Turn, Values
+from bench.compare.report import row_of
+from bench.compare.stage import Scale, Setup, Stage, Turn, Values
 from bench.parts import Say
 
 
-class Rounds(Struct, frozen=True):
-    """What came of a stage."""
+class Rounds(Struct):
+    """What has come of a stage."""
 
-    values: list[list[Values]]
+    values: list[list[Values]] = []
     """By round and side. Only rounds that both sides completed."""
+    doing: str = ""
+    """Which side is at work, and on what."""
     error: str = ""
-    """Names the side that failed."""
 
 
 async def take_turns(stage: Stage, setups: Sequence[Setup], limit_s: float, say: Say) -> Rounds:
     """Start the stage for each side and measure; afterwards nothing of it runs."""
-    done: list[list[Values]] = []
-    wanted, doing = setups[0].scale.rounds, ""
+    rounds, limit = Rounds(), asyncio.timeout(limit_s)
     try:
         async with AsyncExitStack() as stack:
-            limit = asyncio.timeout(limit_s)
             try:
                 async with limit:
-                    turns: list[Turn] = []
-                    for setup in setups:
-                        doing = f"{setup.side.name} failed to start"
-                        turns.append(await stack.enter_async_context(stage.start(setup)))
-                    for number in range(wanted):
-                        began_s, values = time.monotonic(), {}
-                        for at in sorted(range(len(setups)), reverse=number % 2 == 1):
-                            doing = f"{setups[at].side.name} failed in round {number + 1}"
-                            values[at] = await turns[at](number)
-                        done.append([values[at] for at in sorted(values)])
-                        say(
-                            f"round {number + 1} of {wanted} took {time.monotonic() - began_s:.1f} s"
-                        )
+                    await _measure(stage, setups, stack, rounds, say)
             except TimeoutError:
                 if not limit.expired():
                     raise
-                say(f"its {limit_s:.0f} s are over after {len(done)} of {wanted} rounds")
-            doing = "a side failed to end"
+                say(f"its {limit_s:.0f} s are over after {len(rounds.values)} rounds")
+            rounds.doing = "at the end"
     except Exception as error:  # the other stages are still worth their time
-        return Rounds(done, f"{doing}: {type(error).__name__}: {error}")
-    return Rounds(done)
+        rounds.error = f"{rounds.doing}: {type(error).__name__}: {error}"
+    return rounds
+
+
+async def _measure(
+    stage: Stage, setups: Sequence[Setup], stack: AsyncExitStack, rounds: Rounds, say: Say
+) -> None:
+    turns: list[Turn] = []
+    for setup in setups:
+        rounds.doing = f"{setup.side.name}, at its start"
+        turns.append(await stack.enter_async_context(stage.start(setup)))
+    for number in _numbers(stage, setups[0].scale, rounds, say):
+        began_s, values = time.monotonic(), {}
+        for at in sorted(range(len(setups)), reverse=number % 2 == 1):
+            rounds.doing = f"{setups[at].side.name}, in round {number + 1}"
+            values[at] = await turns[at](number)
+        rounds.values.append([values[at] for at in sorted(values)])
+        say(f"round {number + 1} took {time.monotonic() - began_s:.1f} s")
+
+
+def _numbers(stage: Stage, scale: Scale, rounds: Rounds, say: Say) -> Iterator[int]:
+    """More rounds are decided on once: to look after each until something is clear would find losses in noise."""
+    yield from range(scale.rounds)
+    verdicts = {figure: row_of(figure, rounds.values).verdict for figure in stage.figures}
+    suspects = [figure.quantity for figure, one in verdicts.items() if one and one.suspect]
+    if suspects and scale.more_rounds:
+        say(f"{scale.more_rounds} more rounds, for what may be worse: {'; '.join(suspects)}")
+        yield from range(scale.rounds, scale.rounds + scale.more_rounds)

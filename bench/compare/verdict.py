@@ -36,6 +36,11 @@ class Verdict(Struct, frozen=True, kw_only=True):
     high: float
     """With ``low``, the 99 % confidence interval of ``loss``."""
 
+    @property
+    def suspect(self) -> bool:
+        """Whether the loss would count if there were less noise."""
+        return self.outcome == "no clear difference" and self.loss >= THRESHOLD
+
 
 def judge(base: Sequence[float], checkout: Sequence[float], better: Better) -> Verdict:
     """A difference is clear if it reaches ``THRESHOLD`` and its confidence interval leaves out 1.

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from bench.data import computing, fetching, reading
 from bench.data.workload import FULL, QUICK, Scale
-from bench.parts import Part, Say, run_parts
+from bench.parts import Part, Say, run_parts, with_rounds
 from bench.table import Row
 
-OPTIONS = frozenset({"peers"})
+OPTIONS = frozenset({"peers", "rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "read": reading.epoch,
     "first": reading.first_batch,
@@ -24,8 +24,13 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), peers: str = sys.executable
+    quick: bool,
+    directory: Path,
+    say: Say,
+    only: tuple[str, ...] = (),
+    peers: str = sys.executable,
+    rounds: int | None = None,
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    scale = replace(QUICK if quick else FULL, peers=peers)
+    scale = with_rounds(replace(QUICK if quick else FULL, peers=peers), rounds, "rounds")
     return await run_parts(PARTS, only, scale, directory, say)
