@@ -87,7 +87,7 @@ class Rank:
         }
         self._copy: np.ndarray[Any, Any] | None = None
         self._mailbox = Mailbox()
-        self._checkpointers: dict[str, Checkpointer] = {}
+        self._checkpointers: dict[tuple[str, str], Checkpointer] = {}
 
     async def size(self) -> int:
         """Bytes of the state."""
@@ -197,7 +197,7 @@ class Rank:
         return finish
 
     def _checkpointer(self, kind: str, directory: str) -> Checkpointer:
-        if kind not in self._checkpointers:
+        if (kind, directory) not in self._checkpointers:
             compression = "zstd" if kind == "ours-zstd" else "none"
             spec = JobSpec(checkpointing=Checkpointing(compression=compression))
             plan = WorkerPlan(
@@ -223,8 +223,8 @@ class Rank:
                     checkpoint=None,
                 )
             )
-            self._checkpointers[kind] = made
-        return self._checkpointers[kind]
+            self._checkpointers[kind, directory] = made
+        return self._checkpointers[kind, directory]
 
     def _training(self) -> Callable[[], float]:
         """A step of a perceptron that takes some tens of milliseconds; returns its seconds."""

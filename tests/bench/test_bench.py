@@ -134,6 +134,22 @@ def test_an_unknown_name_is_a_usage_error(
     assert "spine" in shown
 
 
+@pytest.mark.parametrize(
+    "name", sorted(program.BENCHMARKS.keys() - {"compare", "elections", "failover", "scale"})
+)
+async def test_rounds_change_the_scale_of_a_benchmark(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scale_of(parts: object, only: object, scale: object, *_: object) -> object:
+        return scale
+
+    module = program._module(name)
+    assert "rounds" in module.OPTIONS
+    monkeypatch.setattr(module, "run_parts", scale_of)
+    usual, fewer = [await module.run(False, tmp_path, print, rounds=one) for one in (None, 1)]
+    assert usual != fewer
+
+
 def test_failed_commands_are_named_with_their_output(tmp_path: Path) -> None:
     with pytest.raises(Broken, match="ended with 3: why it failed"):
         run_to_end(["-c", "print('why it failed'); raise SystemExit(3)"])
@@ -160,6 +176,7 @@ def test_a_killed_tree_leaves_no_process_behind() -> None:
     assert parent.returncode == -signal.SIGKILL
 
 
+@pytest.mark.slow
 def test_importing_and_asking_for_the_version_are_measured_for_real() -> None:
     rows = starts.commands(runs=1)
     assert [row.quantity.partition(":")[0] for row in rows[::2]] == [
@@ -169,6 +186,7 @@ def test_importing_and_asking_for_the_version_are_measured_for_real() -> None:
     assert all(row.ours > 0 and row.peer and row.ratio for row in rows)
 
 
+@pytest.mark.slow
 def test_a_node_start_is_measured_for_real(tmp_path: Path) -> None:
     rows = starts.node(runs=1, directory=tmp_path)
     assert [row.unit for row in rows] == ["s", "s"]

@@ -194,6 +194,7 @@ def test_rows_are_kept_where_nothing_else_is_said() -> None:
     [
         (["consensus", "--load"], "no option --load"),
         (["failover", "--minutes", "1"], "no option --minutes"),
+        (["elections", "--rounds", "1"], "no option --rounds"),
         (["consensus", "--only", "grpc"], "not grpc"),
     ],
 )
@@ -228,6 +229,7 @@ async def test_a_part_that_fails_is_named_and_the_next_one_runs(tmp_path: Path) 
 # --- for real
 
 
+@pytest.mark.slow
 async def test_three_members_commit_and_end_with_their_cluster(tmp_path: Path) -> None:
     async with RaftTrio(tmp_path) as trio:
         load = await trio.load(4, SHORT_S)
@@ -236,6 +238,7 @@ async def test_three_members_commit_and_end_with_their_cluster(tmp_path: Path) -
     assert all(process.returncode is not None for process in processes)
 
 
+@pytest.mark.slow
 async def test_a_member_that_dies_is_named_with_what_it_wrote(tmp_path: Path) -> None:
     async with RaftTrio(tmp_path) as trio:
         name = await trio.leader()
@@ -246,18 +249,22 @@ async def test_a_member_that_dies_is_named_with_what_it_wrote(tmp_path: Path) ->
             await trio.load(1, SHORT_S)
 
 
+@pytest.mark.slow
 def test_consensus_in_process_is_measured_for_real_without_etcd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     without_etcd(monkeypatch)
+    monkeypatch.setattr(consensus, "FULL", consensus.Scale(rounds=5, seconds=SHORT_S))
+    monkeypatch.setattr(consensus, "WARM_UP_S", 0.05)
     file = tmp_path / "consensus.json"
-    assert program.main(["consensus", "--quick", "--only", "raft", "--json", str(file)]) == 0
+    assert program.main(["consensus", "--rounds", "1", "--only", "raft", "--json", str(file)]) == 0
     written = json.loads(file.read_bytes())
     assert len(written["rows"]) == 9
-    assert all(row["ours"] > 0 for row in written["rows"])
+    assert all(row["ours"] > 0 and row["runs"] == 1 for row in written["rows"])
     assert "etcd is not installed" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_failover_is_measured_for_real_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -270,6 +277,7 @@ def test_failover_is_measured_for_real_and_loses_nothing(
     assert missing["ours"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (apt-get install etcd-server)")
 async def test_etcd_is_driven_over_its_gateway_and_ends_with_its_cluster(tmp_path: Path) -> None:
     async with etcd.EtcdCluster(tmp_path) as cluster:

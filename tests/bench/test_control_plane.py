@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench import barrier, heartbeats
-from bench.control_plane import SLOTS, control_plane
+from bench.control_plane import SLOTS, ControlPlane, control_plane
 from bench.heartbeats import Window
 from bench.players import playing
 from bench.processes import Broken
@@ -36,6 +36,7 @@ async def test_a_player_tells_what_went_wrong_and_ends_with_the_benchmark(tmp_pa
             await player.ask("serve", agents=1)
 
 
+@pytest.mark.slow
 async def test_heartbeats_are_measured_for_real(tmp_path: Path) -> None:
     scale = heartbeats.Scale(workers=WORKERS, windows=1, window_s=0.5, searches=1, rates=(RATE,))
     bench = heartbeats.Bench(scale=scale, directory=tmp_path, say=say)
@@ -46,18 +47,28 @@ async def test_heartbeats_are_measured_for_real(tmp_path: Path) -> None:
     assert all(row.ours > 0 for row in rows)
 
 
-async def test_barriers_are_measured_for_real_and_leave_no_process(tmp_path: Path) -> None:
+@pytest.mark.slow
+async def test_barriers_are_measured_for_real_and_leave_no_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    planes: list[ControlPlane] = []
+
+    @asynccontextmanager
+    async def noted(directory: Path, workers: int) -> AsyncIterator[ControlPlane]:
+        async with control_plane(directory, workers) as plane:
+            planes.append(plane)
+            yield plane
+
+    monkeypatch.setattr(barrier, "control_plane", noted)
     scale = barrier.Scale(repetitions=2, rounds={WORKERS: 3}, periods_s={WORKERS: 0.05})
     rows = await barrier._measured(barrier.Bench(scale=scale, directory=tmp_path, say=say), WORKERS)
     assert all(row.ours > 0 and row.runs == 2 for row in rows)
-    (tmp_path / "again").mkdir()
-    async with control_plane(tmp_path / "again", WORKERS) as plane:
-        pids = [player._process.pid for player in (plane.leader, *plane.crowd)]
-        placed = plane.placed["ranks"]
-        assert sorted(rank for ranks in placed.values() for rank in ranks) == list(range(WORKERS))
-    for pid in pids:
+    (plane,) = planes
+    placed = plane.placed["ranks"]
+    assert sorted(rank for ranks in placed.values() for rank in ranks) == list(range(WORKERS))
+    for player in (plane.leader, *plane.crowd):
         with pytest.raises(ProcessLookupError):
-            os.kill(pid, 0)
+            os.kill(player.pid, 0)
 
 
 def window(sent_per_s: float, handled: float, delay_s: float = 0.0, dropped: int = 0) -> Window:

@@ -8,6 +8,7 @@ from bench import http_reads
 from bench.parts import Bench
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize(("part", "cases"), [("tokens", 3), ("running", 1)])
 async def test_both_servers_are_measured(tmp_path: Path, part: str, cases: int) -> None:

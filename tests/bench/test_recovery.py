@@ -143,6 +143,7 @@ async def test_without_torchft_it_is_left_out_and_the_reason_and_the_way_to_get_
 # --- for real
 
 
+@pytest.mark.slow
 async def test_torchrun_trains_for_real(tmp_path: Path) -> None:
     run = await torchrun.train(SMALL.spec(2, epochs=1), tmp_path)
     assert len(run.stamps) == SMALL.epoch_steps
@@ -150,6 +151,7 @@ async def test_torchrun_trains_for_real(tmp_path: Path) -> None:
     assert run.loss > 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(not torchft.installed(), reason=torchft.HOW_TO_GET)
 async def test_torchft_goes_on_without_a_killed_group_and_takes_it_in_again(

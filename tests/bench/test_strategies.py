@@ -17,6 +17,7 @@ MODEL = Gpt(64, 2, steps=5)
 SCALE = Scale(model=MODEL, ranks=2, rounds=1, kills=1, large_model=MODEL)
 
 
+@pytest.mark.slow
 async def test_bytes_are_counted_on_every_side(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
