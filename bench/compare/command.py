@@ -117,7 +117,10 @@ async def measure(
     for number, stage in enumerate(waiting):
         name = " and ".join(dict.fromkeys(figure.part for figure in stage.figures))
         share = stage.usual_s / sum(one.usual_s for one in waiting[number:])
-        limit_s, place = share * max(0, deadline_s - time.monotonic()), directory / "stage"
+        limit_s, place = (
+            share * max(0, deadline_s - time.monotonic()),
+            directory / f"stage-{number}",
+        )
         setups = [
             Setup(side=side, scale=scale, parts=parts, directory=place / side.path.name)
             for side in sides
@@ -126,7 +129,7 @@ async def measure(
             setup.directory.mkdir(parents=True)
         say(f"{name}: starting")
         taken = await take_turns(stage, setups, limit_s, partial(_say_of, name, say))
-        shutil.rmtree(place)
+        shutil.rmtree(place, ignore_errors=True)
         rows += [row_of(figure, () if taken.error else taken.values) for figure in stage.figures]
         if taken.error:
             failures[name] = (

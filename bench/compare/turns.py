@@ -39,6 +39,7 @@ async def take_turns(stage: Stage, setups: Sequence[Setup], limit_s: float, say:
             rounds.doing = "at the end"
     except Exception as error:  # the other stages are still worth their time
         rounds.error = f"{rounds.doing}: {type(error).__name__}: {error}"
+        say(f"failed: {rounds.error.splitlines()[0]}")
     return rounds
 
 

@@ -16,7 +16,7 @@ from msgspec import Struct
 from bench.table import Better
 
 THRESHOLD = 1.1
-"""Two starts of the same code differ by some percent for as long as they run, which no number of rounds evens out."""
+"""Two starts of the same code may differ by some percent for as long as they run, which no number of rounds evens out."""
 MIN_ROUNDS = 3
 TRIM_EVERY = 8
 """For so many rounds, the best and the worst one do not count: other load on the machine comes in bursts."""
