@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["pytester", "tests.suite.skips", "tests.suite.tiers"]
+
 # Machines are shared and noisy, so no example has a deadline; on the build machine each run sees the same examples.
 settings.register_profile("shared", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("shared")

@@ -1,0 +1,69 @@
+"""With ``--strict-skips``, as in the build, a test fails if it skips and `EXPECTED` does not list it with that reason.
+
+A skip is right on a laptop that lacks root or a program. In the build it means that something is no longer checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TypeVar
+
+import pytest
+
+_GROUP = "tests/runtime/training/group"
+EXPECTED: dict[str, tuple[str, ...]] = {
+    f"{_GROUP}/test_nccl.py": (
+        "needs a GPU",
+        "needs two GPUs: NCCL takes one rank per GPU",
+        "a mesh of two dimensions needs four GPUs",
+    ),
+    f"{_GROUP}/test_launched.py::test_all_calls_work_under_mpirun": (
+        "needs mpirun and a torch that was built with MPI",
+    ),
+}
+"""What the build machine cannot run: a file or a test, and the reasons for which it may skip."""
+
+_Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail on skips that tests/suite does not list"
+    )
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _judged((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """``importorskip`` at the top of a module skips all of it before any test exists."""
+    return _judged((yield), collector.config)
+
+
+def _judged(report: _Report, config: pytest.Config) -> _Report:
+    if not (report.skipped and config.getoption("strict_skips")):
+        return report
+    if hasattr(report, "wasxfail"):  # checks as little as a skip does
+        reason = report.wasxfail
+        del report.wasxfail
+    else:
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+    if not is_expected(report.nodeid, reason):
+        report.outcome = "failed"
+        report.longrepr = (
+            f"Skipped, which the build does not expect: {reason}\n"
+            "Have the Makefile install what it needs, or list it with this reason in tests/suite/skips.py."
+        )
+    return report
+
+
+def is_expected(test: str, reason: str) -> bool:
+    places = (test.partition("::")[0], test.partition("[")[0])
+    return any(reason in EXPECTED.get(place, ()) for place in places)
