@@ -80,15 +80,9 @@ class LocalNode:
         if self.running:
             raise RuntimeError(f"node {self.name} runs already")
         self._environ = environ or self._environ
+        command = [sys.executable, "-m", self._module, *self._arguments]
         with self.log_path.open("ab") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", self._module, *self._arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                env=dict(self._environ),
-            )
+            self._process = _launch(command, log.fileno(), self._environ)
 
     def signal(self, number: int) -> None:
         """Send a signal to the agent alone; its workers notice by themselves."""
@@ -307,6 +301,17 @@ class LocalCluster:
             f"{node.log_tail(lines)}"
             for node in self.nodes.values()
         )
+
+
+def _launch(command: list[str], log: int, environ: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        start_new_session=True,
+        env=dict(environ),
+    )
 
 
 async def _ready(node: LocalNode, client: AsyncClient, auth: bool) -> bool:

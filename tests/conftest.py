@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
 
@@ -52,3 +53,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return next((at for at, long in enumerate(LONG) if path.startswith(long)), -1)
 
     items.sort(key=turn)
+
+
+def pytest_collection_finish() -> None:
+    """With torch and all tests imported, each full collection would take half a second."""
+    gc.freeze()

@@ -1,8 +1,8 @@
-"""Forkservers for tests without the wait for torch.
+"""Nodes and forkservers for tests, without the wait for imports.
 
-Each node, and each test that plays an agent, starts a forkserver (`distroml.runtime.worker.forkserver`), which imports torch:
-five seconds of processor time. Here one process has it imported (`process`), and forks what was asked for: the same module
-with the same arguments, environment and descriptors. `client` asks it, and `node` is a node that does.
+A node takes most of a second of CPU time to import its modules, and its forkserver (`distroml.runtime.worker.forkserver`) five
+to import torch. Here a process has done that once, and forks what was asked for (`process`): the same module with the same
+arguments, environment and descriptors. `client` asks it, and `node` is a node that has its forkserver forked.
 
 The demo, chaos, benchmarks and `tests/compat/test_rolling.py` start everything as users do.
 """

@@ -1,9 +1,11 @@
-"""Has forkservers forked by the process that has torch imported, and starts that process when it is first needed."""
+"""Has nodes and forkservers forked by processes that have imported their modules, and starts these when they are first needed."""
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
+import itertools
 import os
 import signal
 import socket
@@ -15,18 +17,28 @@ from typing import Any
 
 import msgspec
 
-from tests.warm.process import CHANNEL, Request
+from distroml import local_cluster
+from tests.warm.process import CHANNEL, NODES, WORKERS, Request, python_path
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
-"""Tells nodes that a test starts where the process listens."""
+"""Tells nodes that a test starts where the process with torch listens."""
 NODE_MODULE = "NODE_MODULE"
 """Tells them which module is the node."""
-PADDING = "-" * 1024
+PADDING = "-" * 4096
 """Room for the command lines of what is forked."""
 TIMEOUT_S = 150.0
-ENVIRONMENT = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
-"""What is read only when an interpreter or a library starts: as agents start their forkservers."""
+ENVIRONMENT = {
+    WORKERS: {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": "0"},
+    NODES: {"OMP_NUM_THREADS": "1"},
+}
+"""What is read only when an interpreter or a library starts: as agents start their forkservers, and clusters their nodes."""
+NODE_PARENTS = 3
+"""The nodes of a cluster come from different interpreters: with one seed for hashes they would agree on the order of sets."""
+
+_WARM_NODE = "tests.warm.node"
+_launch = local_cluster._launch
+_parents = itertools.cycle(range(NODE_PARENTS))
 
 
 class Forked:
@@ -34,10 +46,20 @@ class Forked:
 
     def __init__(self, pid: int, connection: socket.socket) -> None:
         self.pid, self.connection = pid, connection
+        self.returncode: int | None = None
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):  # it has just ended
+                os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL."""
-        os.kill(self.pid, signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
+
+    def poll(self) -> int | None:
+        with contextlib.suppress(BlockingIOError):
+            self.wait(0)
+        return self.returncode
 
     def wait(self, timeout: float | None = None) -> None:
         """Until it has ended.
@@ -45,53 +67,78 @@ class Forked:
         Raises:
             TimeoutError: it still runs.
         """
-        self.connection.settimeout(timeout)
-        self.connection.recv(1)
+        if self.returncode is None:
+            self.connection.settimeout(timeout)
+            self._ended(self.connection.recv(32))
+
+    def _ended(self, exit_code: bytes) -> None:
+        self.returncode = int(exit_code)
+        self.connection.close()
 
 
 def fork(command: Sequence[str], channel: int, output: int, environ: Mapping[str, str]) -> Forked:
-    """``python -m MODULE ...``, where one argument is the number of the descriptor ``channel``."""
-    _, _, module, *arguments = command
-    arguments = [CHANNEL if one == str(channel) else one for one in arguments]
-    request = Request(module, arguments, os.getcwd(), dict(environ))
-    connection = _connected(name())
-    socket.send_fds(connection, [msgspec.json.encode(request)], [output, channel])
-    return Forked(int(connection.recv(32)), connection)
-
-
-def _connected(name: str) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    connection.settimeout(TIMEOUT_S)
-    connection.connect("\0" + name)
-    return connection
+    """``python -m MODULE ...`` with torch imported, where one argument is the number of the descriptor ``channel``."""
+    command = [CHANNEL if one == str(channel) else one for one in command]
+    return _fork(name(), command, [output, channel], environ)
 
 
 def warm(
     *, module: str = "distroml.node", environ: Mapping[str, str] | None = None, **options: Any
 ) -> dict[str, Any]:
-    """Arguments of a ``LocalCluster`` whose nodes have their forkservers forked."""
+    """Arguments of a ``LocalCluster`` whose nodes and their forkservers are forked."""
+    local_cluster._launch = _launch_or_fork
     added = {ADDRESS: name(), NODE_MODULE: module}
-    return {**options, "module": "tests.warm.node", "environ": {**(environ or {}), **added}}
+    return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
 
 
 def name() -> str:
-    """The abstract address of the process: the one that the environment names, or one of our own."""
-    return os.environ.get(ADDRESS) or _start()
+    """The abstract address of the process with torch: the one that the environment names, or one of our own."""
+    return os.environ.get(ADDRESS) or _start(WORKERS)
+
+
+def _launch_or_fork(command: list[str], log: int, environ: Mapping[str, str]) -> Any:
+    if command[2] != _WARM_NODE or _changes_imports(environ):
+        return _launch(command, log, environ)
+    return _fork(_start(NODES, next(_parents)), command, [log], environ)
+
+
+def _changes_imports(environ: Mapping[str, str]) -> bool:
+    """Whether a node would import something else than what has been imported for it, or in another way."""
+    places = [Path(place) for place in python_path(environ) if Path(place) != ROOT]
+    shadowed = any((at / one).exists() for at in places for one in ("distroml", "sitecustomize.py"))
+    return shadowed or environ[NODE_MODULE] != local_cluster.NODE_MODULE
+
+
+def _fork(
+    address: str, command: Sequence[str], descriptors: list[int], environ: Mapping[str, str]
+) -> Forked:
+    _, _, module, *arguments = command
+    request = Request(module, arguments, os.getcwd(), dict(environ))
+    connection = _connected(address)
+    socket.send_fds(connection, [msgspec.json.encode(request)], descriptors)
+    return Forked(int(connection.recv(32)), connection)
+
+
+def _connected(address: str) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection.settimeout(TIMEOUT_S)
+    connection.connect("\0" + address)
+    return connection
 
 
 @functools.cache
-def _start() -> str:
-    """Returns once it has imported torch: no test is to wait for that in vain."""
-    own = f"distroml-warm-{os.getpid()}"
+def _start(kind: str, number: int = 0) -> str:
+    """Returns once it has done its imports: no test is to wait for that in vain."""
+    own = f"distroml-warm-{os.getpid()}-{kind}-{number}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind("\0" + own)
         listener.listen(64)
         process = subprocess.Popen(
-            [sys.executable, "-m", "tests.warm.process", str(listener.fileno()), PADDING],
+            [sys.executable, "-m", "tests.warm.process", kind, str(listener.fileno()), PADDING],
             stdin=subprocess.PIPE,
             pass_fds=[listener.fileno()],
             cwd=ROOT,
-            env=os.environ | ENVIRONMENT,
+            env=os.environ | ENVIRONMENT[kind],
         )
     atexit.register(process.communicate)
     with _connected(own) as connection:

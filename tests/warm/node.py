@@ -14,8 +14,9 @@ class ForkedInLoop(Forked):
     """As much of ``asyncio.subprocess.Process`` as an agent needs."""
 
     async def wait(self) -> None:  # type: ignore[override]
-        self.connection.setblocking(False)
-        await asyncio.get_running_loop().sock_recv(self.connection, 1)
+        if self.returncode is None:
+            self.connection.setblocking(False)
+            self._ended(await asyncio.get_running_loop().sock_recv(self.connection, 32))
 
 
 async def create_subprocess_exec(*command: str, **options: Any) -> Any:

@@ -1,8 +1,9 @@
-"""``python -m tests.warm.process LISTENER PADDING``: has torch imported, and forks for whoever connects to the socket LISTENER.
+"""``python -m tests.warm.process KIND LISTENER PADDING``: imports what processes of a kind need, and forks for whoever
+connects to the socket LISTENER.
 
-A request tells what would have been the command of a new interpreter, and comes with two descriptors: where output goes, and
-the one that the argument ``CHANNEL`` stands for. The answer is the process id; the connection then stays open until that
-process ends. This one ends when its stdin does.
+A request tells what would have been the command of a new interpreter, and comes with descriptors: where output goes, and the
+one that the argument ``CHANNEL`` stands for, if any. The response is the process id and, once that process has ended, its exit
+code. This one ends when its stdin does.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ import gc
 import importlib
 import os
 import selectors
-import signal
 import socket
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NoReturn
 
 import msgspec
 
 CHANNEL = "CHANNEL"
 MAX_REQUEST_BYTES = 128 * 1024
+WORKERS, NODES = "workers", "nodes"
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -35,61 +36,83 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def main() -> None:
-    """Serve until nobody is left who could ask."""
-    from distroml.runtime.worker.forkserver import preload
+    """Serve until nobody is left who could ask. What is forked goes on from here."""
+    kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
+    gc.disable()
+    if kind == WORKERS:
+        importlib.import_module("distroml.runtime.worker.forkserver").preload()
+    else:
+        importlib.import_module("distroml.node")
+    gc.freeze()  # a collection in what is forked would copy every page
+    gc.enable()
+    request, descriptors = _serve(listener)
+    _become(request, *descriptors)
+    importlib.import_module(request.module).main()
+    if kind == WORKERS:
+        os._exit(0)  # unloading torch takes half a second
 
-    listener = socket.socket(fileno=int(sys.argv[1]))
-    installed = sys.path[1 + len(_python_path(os.environ)) :]
-    preload()
-    gc.collect()
-    gc.freeze()  # what is forked collects before it serves, and would copy every page
-    signal.signal(signal.SIGCHLD, _reap)
-    selector = selectors.DefaultSelector()
+
+def _serve(listener: socket.socket) -> tuple[Request, list[int]]:
+    """Returns in each process that is forked, and never in this one."""
+    selector = selectors.PollSelector()
     selector.register(listener, selectors.EVENT_READ)
     selector.register(sys.stdin, selectors.EVENT_READ)
-    while all(key.fileobj is listener for key, _ in selector.select()):
+    children: dict[int, tuple[int, socket.socket]] = {}
+    while True:
+        (key, _), *_ = selector.select()
+        if key.fileobj is sys.stdin:
+            os._exit(0)
+        if key.fd in children:
+            selector.unregister(key.fd)
+            os.close(key.fd)
+            _reap(*children.pop(key.fd))
+            continue
         connection, _ = listener.accept()
         data, descriptors, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 2)
-        if data and os.fork() == 0:
-            selector.close()
+        if not data:
+            connection.close()
+            continue
+        if (pid := os.fork()) == 0:
+            for pidfd, (_, other) in children.items():
+                os.close(pidfd)
+                other.close()
             listener.close()
-            _become(msgspec.json.decode(data, type=Request), connection, installed, *descriptors)
-        connection.close()
+            request = msgspec.json.decode(data, type=Request)
+            with connection:
+                _introduce(request, descriptors, connection)
+            return request, descriptors
         for descriptor in descriptors:
             os.close(descriptor)
+        children[selector.register(os.pidfd_open(pid), selectors.EVENT_READ).fd] = pid, connection
 
 
-def _reap(*_: object) -> None:
-    with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
+def _reap(pid: int, connection: socket.socket) -> None:
+    exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    with connection, contextlib.suppress(ConnectionError):  # whoever asked may have been killed
+        connection.send(str(exit_code).encode())
 
 
-def _become(
-    request: Request, connection: socket.socket, installed: list[str], output: int, channel: int
-) -> NoReturn:
-    """What a new interpreter does before and after it runs a module."""
+def _introduce(request: Request, descriptors: list[int], connection: socket.socket) -> None:
+    """Tell the process id only once signals and /proc find what was asked for."""
     os.setsid()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    for ours, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
-        os.dup2(ours, standard)
-    os.chdir(request.directory)
-    os.environ.clear()
-    os.environ.update(request.environ)
-    sys.path[:] = [request.directory, *_python_path(request.environ), *installed]
-    arguments = [str(channel) if one == CHANNEL else one for one in request.arguments]
+    arguments = [str(descriptors[1]) if one == CHANNEL else one for one in request.arguments]
     sys.argv = [request.module, *arguments]
     _show([sys.executable, "-m", *sys.argv])
     connection.send(str(os.getpid()).encode())
-    try:
-        importlib.import_module(request.module).main()
-    except Exception:
-        sys.excepthook(*sys.exc_info())
-    finally:
-        os._exit(1)  # a forkserver ends itself in another way
 
 
-def _python_path(environ: dict[str, str] | os._Environ[str]) -> list[str]:
+def _become(request: Request, output: int, *_channel: int) -> None:
+    """What a new interpreter does before it runs a module."""
+    for ours, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
+        os.dup2(ours, standard)
+    installed = sys.path[1 + len(python_path(os.environ)) :]
+    os.chdir(request.directory)
+    os.environ.clear()
+    os.environ.update(request.environ)
+    sys.path[:] = [request.directory, *python_path(request.environ), *installed]
+
+
+def python_path(environ: Mapping[str, str]) -> list[str]:
     return [place for place in environ.get("PYTHONPATH", "").split(os.pathsep) if place]
 
 

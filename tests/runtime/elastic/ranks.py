@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +29,12 @@ class Seat:
 
     @property
     def alive(self) -> bool:
-        ended = select.poll()
-        if self.process is not None:
-            ended.register(self.process.connection, select.POLLIN)
-        return self.process is not None and not ended.poll(0)
+        return self.process is not None and self.process.poll() is None
 
     def clear(self) -> None:
         if self.process is not None:
-            with self.process.connection, suppress(ProcessLookupError):
-                if self.alive:
-                    self.process.kill()
-                self.process.wait(TIMEOUT_S)
+            self.process.kill()
+            self.process.wait(TIMEOUT_S)
         self.process = None
         self.relay.detach()
 
