@@ -7,6 +7,7 @@ most handlers have.
 
 from __future__ import annotations
 
+import functools
 import logging
 import time
 
@@ -27,12 +28,18 @@ UNKNOWN_ROUTE = "none"
 _log = logging.getLogger(__name__)
 
 
+@functools.cache
+def _description(version: str) -> bytes:
+    """Made once in a process, since that takes a tenth of a second."""
+    return openapi.document(ROUTES, version)
+
+
 class HttpServer:
     """Serves one node's API and dashboard."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._openapi = openapi.document(ROUTES, services.version)
+        self._openapi = _description(services.version)
         self._admission = Admission(services, self._openapi)
         self.shared = self._admission.shared
         self._counts = self.shared.telemetry.requests

@@ -39,10 +39,7 @@ def main() -> None:
     """Serve until nobody is left who could ask. What is forked goes on from here."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
-    if kind == WORKERS:
-        importlib.import_module("distroml.runtime.worker.forkserver").preload()
-    else:
-        importlib.import_module("distroml.node")
+    {WORKERS: _prepare_workers, NODES: _prepare_nodes}[kind]()
     gc.freeze()  # a collection in what is forked would copy every page
     gc.enable()
     request, descriptors = _serve(listener)
@@ -50,6 +47,19 @@ def main() -> None:
     importlib.import_module(request.module).main()
     if kind == WORKERS:
         os._exit(0)  # unloading torch takes half a second
+
+
+def _prepare_workers() -> None:
+    from distroml.runtime.worker.forkserver import preload
+
+    preload()
+
+
+def _prepare_nodes() -> None:
+    import distroml.node
+    from distroml.http.app import _description
+
+    _description(distroml.__version__)
 
 
 def _serve(listener: socket.socket) -> tuple[Request, list[int]]:
