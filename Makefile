@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-deploy deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium kubernetes-tools container-tools
+.PHONY: help venv demo test test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -23,7 +23,8 @@ OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
 
-INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt
+INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
+PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
@@ -36,12 +37,21 @@ venv: $(STAMP) ## make the environment in .venv with all pinned packages
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
 
-test: check $(FRAMEWORKS_STAMP) network-tools chromium ## all checks, then all tests, in JOBS processes
-	@echo "The tests take about 35 minutes on 2 cores; the quick ones come first."
-	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
+test: check $(FRAMEWORKS_STAMP) network-tools chromium ## checks, all tests in process, and one real case of each matrix
+	@$(PYTEST) --tier=quick
+
+test-all: test test-slow test-deploy test-chaos ## everything, each test once
+
+test-slow: $(FRAMEWORKS_STAMP) network-tools chromium etcd ## the other cases with real processes, mutants and benchmarks
+	@$(PYTEST) --tier=slow
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
 	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deploy $(ARGS)
+
+test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
+	@$(BIN)/python -m chaos mutants --short
+	@$(BIN)/python -m chaos run --seed 7 --duration 60
+	@$(BIN)/python -m chaos run --duration 60
 
 check: $(STAMP) ## lint, format, types and import rules
 	@$(BIN)/ruff check .
@@ -97,9 +107,13 @@ endef
 network-tools:
 	$(call apt-install,$(NETWORK_TOOLS),command -v ip && command -v tc && command -v nft && { command -v nginx || [ -d /run/systemd/system ]; })
 
-# Without it the tests of the dashboard are skipped, or fail where REQUIRE_CHROMIUM is set.
+# Without it the tests of the dashboard are skipped.
 chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
+
+# The peer of two benchmarks. As for nginx: where systemd runs, it would start as a service.
+etcd:
+	$(call apt-install,etcd-server,command -v etcd || [ -d /run/systemd/system ])
 
 # As for nginx: where systemd runs, these would start as services.
 deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools container-tools ## install the programs that test-deploy runs
@@ -127,7 +141,8 @@ $(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)
 	@$(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet --no-compile -r $<
 	@touch $@
 
-# torch goes first: it is most of the work, and the rest then cannot pull another build of it.
+# torch goes first: it is most of the work, and the rest then cannot pull another build of it. pip would compile on one core, and
+# the packages' own tests too. As under pip, a file that does not compile is no error: some are for newer Pythons.
 $(STAMP): pyproject.toml constraints.txt
 	@command -v $(PYTHON) >/dev/null || { \
 	  echo "There is no '$(PYTHON)' here. Install Python 3.11 or newer, or name one: make PYTHON=python3.12" >&2; exit 1; }
@@ -146,6 +161,7 @@ $(STAMP): pyproject.toml constraints.txt
 	@echo "Installing the pinned packages into $(VENV) (torch is the large one) ..."
 	@$(INSTALL) torch==2.13.0
 	@$(INSTALL) -e '.[data,digits,dev]'
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 	@touch $@
 
 # Only tests need these, so the demo does not wait for them.

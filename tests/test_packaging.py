@@ -148,12 +148,19 @@ def test_the_build_machine_runs_the_users_command() -> None:
     assert os.access(script, os.X_OK)
     commands = script.read_text().splitlines()
     assert "set -euo pipefail" in commands
-    assert commands.index("make test") > commands.index("set -euo pipefail")
+    assert commands[-1] == "make test test-all ARGS=--strict-skips"
+
+
+def test_the_build_runs_each_tier_once() -> None:
+    command = ["make", "--dry-run", "test", "test-all"]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    parts = ("bin/mypy", "--tier=quick", "--tier=slow", "pytest tests/deploy", "chaos mutants")
+    assert {part: shown.count(part) for part in parts} == dict.fromkeys(parts, 1)
 
 
 @pytest.mark.parametrize(
     "target",
-    ["venv", "demo", "test", "check", "golden", "fuzz", "format", "bench", "clean"],
+    ["venv", "demo", "test", "test-all", "check", "golden", "fuzz", "format", "bench", "clean"],
 )
 def test_make_explains_its_targets(target: str) -> None:
     shown = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True)

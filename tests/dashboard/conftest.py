@@ -28,8 +28,7 @@ FLAGS = (
 async def browser() -> AsyncIterator[Browser]:
     path = shutil.which("chromium") or shutil.which("chromium-browser")
     if path is None:
-        give_up = pytest.fail if os.environ.get("REQUIRE_CHROMIUM") else pytest.skip
-        give_up("needs Chromium on PATH (Debian: chromium)")
+        pytest.skip("needs Chromium on PATH (Debian: chromium)")
     expect.set_options(timeout=WAIT_S * 1000)
     async with (
         async_playwright() as playwright,

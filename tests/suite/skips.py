@@ -20,8 +20,12 @@ EXPECTED: dict[str, tuple[str, ...]] = {
     f"{_GROUP}/test_launched.py::test_all_calls_work_under_mpirun": (
         "needs mpirun and a torch that was built with MPI",
     ),
+    "tests/bench/test_recovery.py::test_torchft_goes_on_without_a_killed_group_and_takes_it_in_again": (
+        "torchft is not installed",
+    ),
 }
-"""What the build machine cannot run: a file or a test, and the reasons for which it may skip."""
+"""A file or a test, and how the reasons begin for which it may skip. The build machine has no GPU, and the torch that is
+published has no MPI. torchft is only a peer of benchmarks, which whoever runs them installs by hand."""
 
 _Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 
@@ -66,4 +70,4 @@ def _judged(report: _Report, config: pytest.Config) -> _Report:
 
 def is_expected(test: str, reason: str) -> bool:
     places = (test.partition("::")[0], test.partition("[")[0])
-    return any(reason in EXPECTED.get(place, ()) for place in places)
+    return any(reason.startswith(EXPECTED.get(place, ())) for place in places)

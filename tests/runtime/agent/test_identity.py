@@ -16,6 +16,8 @@ import pytest
 from distroml.errors import ConfigError
 from distroml.runtime.agent.identity import DataDirectory
 
+NOBODY = 65534
+
 
 def held(path: Path, name: str = "a", cluster_id: str = "c") -> DataDirectory:
     return DataDirectory(path, name=name, cluster_id=cluster_id)
@@ -108,10 +110,14 @@ def test_what_the_operating_system_refuses_is_named(tmp_path: Path) -> None:
     assert "Is a directory" in refusal(tmp_path / "a")
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 def test_a_directory_without_write_permission_is_named(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
-    assert "Permission denied" in refusal(tmp_path)
+    user = os.geteuid()
+    os.seteuid(user or NOBODY)  # root may write everywhere
+    try:
+        assert "Permission denied" in refusal(tmp_path)
+    finally:
+        os.seteuid(user)
 
 
 def test_a_disk_that_takes_nothing_more_is_named(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from distroml.runtime.control.barrier import Barrier, RunGeneration
 from distroml.spec import Checkpointing
 from tests.builders import Log, fail, form, members, node, submit
 from tests.consensus.live import until
+from tests.warm.node import create_subprocess_exec
 
 START_S = 60.0
 
@@ -102,7 +103,7 @@ class RealAgent:
 
 @pytest.fixture
 async def agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[RealAgent]:
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setattr("asyncio.create_subprocess_exec", create_subprocess_exec)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "worker"), prepend=os.pathsep)
     monkeypatch.setenv("MEETING_PLACE", str(tmp_path))
     # not tmp_path: a Unix socket's path is limited to about 100 bytes

@@ -185,11 +185,11 @@ def test_large_files_come_back(store: CheckpointStore, small_parts: int) -> None
 
 
 @pytest.mark.parametrize("parts", [0, 0.2, 2.2])
+@pytest.mark.parametrize("store", ["file", "s3"], indirect=True)  # the others take files as a whole
 def test_a_file_may_be_staged_in_any_order(
     store: CheckpointStore, small_parts: int, parts: float
 ) -> None:
-    if not isinstance(store, StagingStore):
-        pytest.skip("takes files as a whole")
+    assert isinstance(store, StagingStore)
     content = os.urandom(int(parts * small_parts) + 7 * bool(parts))
     cut = small_parts // 7
     cuts = list(range(0, len(content), cut))
