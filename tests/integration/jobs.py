@@ -41,6 +41,11 @@ def long_spec(*, steps: int, workers: int = 4, every: int = 50, **fields: Any) -
     }
 
 
+def endless_spec(*, workers: int, every: int = 90_000, **fields: Any) -> dict[str, Any]:
+    """A job that trains until the test ends it, with little CPU time."""
+    return long_spec(steps=100_000, workers=workers, every=every, entrypoint=UNHURRIED, **fields)
+
+
 async def until_status(
     cluster: LocalCluster, client: AsyncClient, job_id: str, *wanted: str, timeout_s: float = 60.0
 ) -> dict[str, Any]:

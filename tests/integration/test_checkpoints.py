@@ -13,7 +13,7 @@ from distroml.client import AsyncClient
 from distroml.errors import Conflict, InvalidSpec
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import long_spec, until_step
+from tests.integration.jobs import UNHURRIED, long_spec, until_step
 
 
 def spec(steps: int, every: int = 10, **saving: Any) -> dict[str, Any]:
@@ -40,7 +40,9 @@ async def test_a_checkpoint_is_saved_on_demand_and_only_the_newest_are_kept(
     start_cluster: StartCluster,
 ) -> None:
     async with start_cluster(nodes=3, slots=1) as cluster, cluster.client("b") as client:
-        job = await client.submit(spec(100_000, every=90_000, keep_last=2))
+        job = await client.submit(
+            spec(100_000, every=90_000, keep_last=2) | {"entrypoint": UNHURRIED}
+        )
         job_id = job["job_id"]
         await until_step(cluster, client, job_id, 20)
         saved = []

@@ -9,9 +9,9 @@ import pytest
 
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import long_spec, until_step
+from tests.integration.jobs import UNHURRIED, long_spec, until_step
 
-STEPS = 4000
+STEPS = 250
 
 
 async def _drain(cluster: LocalCluster, name: str) -> None:
@@ -27,7 +27,7 @@ async def _stop(cluster: LocalCluster, name: str) -> None:
 async def test_the_only_rank_of_a_run_loses_no_step(
     start_cluster: StartCluster, leave: Any
 ) -> None:
-    spec = long_spec(steps=STEPS, workers=1, checkpointing={"enabled": False})
+    spec = long_spec(steps=STEPS, workers=1, entrypoint=UNHURRIED, checkpointing={"enabled": False})
     async with start_cluster(nodes=3, slots=1) as cluster, cluster.client() as client:
         undisturbed = await client.submit(spec)
         disturbed = await client.submit(spec | {"name": "disturbed"})

@@ -66,7 +66,7 @@ async def until_group(cluster: LocalCluster, **expected: Any) -> None:
 async def test_a_group_outlives_the_leader_and_a_worker(
     start_cluster: StartCluster, python: Python
 ) -> None:
-    async with start_cluster(nodes=3, slots=0, cold=True) as cluster:
+    async with start_cluster(nodes=3, slots=0) as cluster:
 
         def worker(rank: int, hold: str = "") -> subprocess.Popen[str]:
             urls = cluster.urls[rank:] + cluster.urls[:rank]
@@ -95,7 +95,7 @@ async def test_a_group_outlives_the_leader_and_a_worker(
 async def test_the_example_resumes_under_torchrun(
     start_cluster: StartCluster, python: Python
 ) -> None:
-    async with start_cluster(nodes=1, slots=0, cold=True) as cluster:
+    async with start_cluster(nodes=1, slots=0) as cluster:
 
         def torchrun(*arguments: str) -> subprocess.Popen[str]:
             options = (

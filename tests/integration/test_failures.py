@@ -14,7 +14,7 @@ from distroml.client import AsyncClient
 from distroml.errors import Unavailable
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import long_spec, until_checkpoint, until_step
+from tests.integration.jobs import endless_spec, long_spec, until_checkpoint, until_step
 
 STEPS = 300
 
@@ -78,7 +78,7 @@ async def test_a_leader_without_workers_dies_unnoticed_by_training(
         cluster.client("a", "b") as client,
     ):
         await client.transfer_leadership("c")
-        spec = long_spec(steps=1_000_000, workers=2, every=900_000)
+        spec = endless_spec(workers=2)
         job_id = (await client.submit(spec))["job_id"]
         before = await until_step(cluster, client, job_id, 20)
         cluster.nodes["c"].kill()

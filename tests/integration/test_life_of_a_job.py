@@ -16,7 +16,7 @@ from distroml.runtime.checkpoint.shard_check import damage
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.security.credentials import new_key
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import SEED_SPEC, long_spec, until_status, until_step
+from tests.integration.jobs import SEED_SPEC, endless_spec, long_spec, until_status, until_step
 
 
 async def test_the_seed_job_trains_to_the_end_and_its_stream_tells_all(
@@ -92,8 +92,7 @@ async def test_stop_saves_a_final_checkpoint_and_cancel_does_not_wait(
 ) -> None:
     async with start_cluster(nodes=1, slots=4) as cluster, cluster.client() as client:
         stopped, cancelled, queued = [
-            (await client.submit(long_spec(steps=100_000, workers=2, every=90_000)))["job_id"]
-            for _ in range(3)
+            (await client.submit(endless_spec(workers=2)))["job_id"] for _ in range(3)
         ]
         for job_id in (stopped, cancelled):
             await until_step(cluster, client, job_id, 20)
@@ -120,11 +119,11 @@ async def test_a_run_ends_at_its_time_limit_with_its_state_saved(
     start_cluster: StartCluster,
 ) -> None:
     async with start_cluster(nodes=1, slots=2) as cluster, cluster.client() as client:
-        job = await client.submit(long_spec(steps=1_000_000, workers=2, time_limit_s=10))
+        job = await client.submit(endless_spec(workers=2, every=50, time_limit_s=10))
         done = await client.wait(job["job_id"], timeout_s=60)
         assert (done["status"], done["outcome"]) == ("COMPLETED", "COMPLETED")
         assert done["reason"].startswith("the time limit of 10 s was reached at step ")
-        assert done["result"]["checkpoint_step"] == done["result"]["step"] < 1_000_000
+        assert done["result"]["checkpoint_step"] == done["result"]["step"] < 100_000
 
 
 async def test_a_job_that_keeps_failing_names_the_first_error(

@@ -9,7 +9,7 @@ import urllib.request
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster, LocalNode
 from tests.integration.conftest import StartCluster
-from tests.integration.jobs import kill_workers, long_spec, restored, until_status, until_step
+from tests.integration.jobs import endless_spec, kill_workers, restored, until_status, until_step
 
 
 async def _files(cluster: LocalCluster, client: AsyncClient, job_id: str) -> dict[str, list[str]]:
@@ -47,7 +47,7 @@ async def test_a_host_that_is_lost_with_its_disk_takes_no_checkpoint_with_it(
     start_cluster: StartCluster,
 ) -> None:
     async with start_cluster(nodes=3, slots=2) as cluster:
-        spec = long_spec(steps=100_000, workers=3, every=20)
+        spec = endless_spec(workers=3, every=20)
         spec["checkpointing"] |= {"keep_last": 1000, "delta": True}
         async with cluster.client(timeout_s=30.0) as client:
             job_id = (await client.submit(spec))["job_id"]
@@ -82,7 +82,7 @@ async def test_a_host_that_is_lost_with_its_disk_takes_no_checkpoint_with_it(
 
 async def test_a_broken_copy_is_not_the_end_of_a_checkpoint(start_cluster: StartCluster) -> None:
     async with start_cluster(nodes=3, slots=1) as cluster, cluster.client(timeout_s=60.0) as client:
-        spec = long_spec(steps=100_000, workers=3, every=90_000)
+        spec = endless_spec(workers=3)
         job_id = (await client.submit(spec))["job_id"]
         await until_step(cluster, client, job_id, 20)
         saved = await client.checkpoint_now(job_id, 60.0)
@@ -110,7 +110,7 @@ async def test_a_checkpoint_whose_only_node_is_away_is_waited_for(
     start_cluster: StartCluster,
 ) -> None:
     async with start_cluster(nodes=3, slots=1) as cluster:
-        spec = long_spec(steps=100_000, workers=1, every=90_000)
+        spec = endless_spec(workers=1)
         spec["checkpointing"] |= {"replicas": 1}
         async with cluster.client(timeout_s=60.0) as client:
             job_id = (await client.submit(spec))["job_id"]

@@ -20,7 +20,7 @@ from distroml.node.otlp import TraceExport
 from distroml.node.tracing import start_tracing, traces_url
 from distroml.runtime.coordinator.incident_traces import IncidentTrace, Span
 from tests.consensus.live import until
-from tests.integration.jobs import long_spec, until_step
+from tests.integration.jobs import endless_spec, until_step
 from tests.node.collector import Collector
 from tests.warm.client import warm
 
@@ -147,7 +147,7 @@ async def test_a_killed_worker_leaves_one_trace_of_the_whole_stack(
         LocalCluster(tmp_path, **warm(nodes=3, slots=1)) as cluster,
         cluster.client() as client,
     ):
-        job_id = (await client.submit(long_spec(steps=100_000, workers=2, every=90_000)))["job_id"]
+        job_id = (await client.submit(endless_spec(workers=2)))["job_id"]
         job = await until_step(cluster, client, job_id, 20)
         os.kill(job["workers"][1]["pid"], signal.SIGKILL)
         await cluster.until(

@@ -103,10 +103,9 @@ def _launch_or_fork(command: list[str], log: int, environ: Mapping[str, str]) ->
 
 
 def _changes_imports(environ: Mapping[str, str]) -> bool:
-    """Whether a node would import something else than what has been imported for it, or in another way."""
+    """Whether a node would import something else than what has been imported for it."""
     places = [Path(place) for place in python_path(environ) if Path(place) != ROOT]
-    shadowed = any((at / one).exists() for at in places for one in ("distroml", "sitecustomize.py"))
-    return shadowed or environ[NODE_MODULE] != local_cluster.NODE_MODULE
+    return any((at / one).exists() for at in places for one in ("distroml", "sitecustomize.py"))
 
 
 def _fork(
