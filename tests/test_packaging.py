@@ -57,6 +57,7 @@ def _built(kind: str, source: Path, target: Path, *settings: str) -> Path:
     return built
 
 
+@pytest.mark.slow
 def test_what_is_published_is_the_package_with_its_licence_and_nothing_else(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     unwanted = shutil.ignore_patterns(
@@ -96,6 +97,7 @@ def _required(wheel: Path) -> set[str]:
     return {_name(one) for one in told if "extra ==" not in one}
 
 
+@pytest.mark.slow
 def test_a_wheel_has_the_library_that_is_published_as_source_only(tmp_path: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     asked = {_name(one) for one in project["dependencies"]}
@@ -123,6 +125,7 @@ def test_a_wheel_has_the_library_that_is_published_as_source_only(tmp_path: Path
     assert Path(done.stdout.strip()).is_relative_to(site)
 
 
+@pytest.mark.slow
 def test_a_wheel_has_the_librarys_licence_also_where_pip_left_it_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

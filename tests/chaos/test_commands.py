@@ -108,6 +108,7 @@ SHORT = run.Plan(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_a_short_run_holds_and_leaves_nothing(tmp_path: Path) -> None:
     folder = tmp_path / "run"
@@ -144,6 +145,7 @@ def test_a_broken_promise_is_told_of_a_history_on_disk(
     assert "VIOLATION leaders" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_what_a_killed_harness_left_goes_with_the_next_start(tmp_path: Path) -> None:
     folder = tmp_path / "run"
@@ -172,6 +174,7 @@ async def test_what_a_killed_harness_left_goes_with_the_next_start(tmp_path: Pat
     assert mark not in marks_of_namespaces() | marks_of_mounts()
 
 
+@pytest.mark.slow
 def test_nodes_find_a_run_whose_folder_is_relative(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,7 +35,7 @@ from tests.chaos.local import LocalTarget, play
 from tests.soak.play import until_warm
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
 LIMITS = Limits(machine_factor=4.0)
 """Tests share a machine with whatever else runs there; what is judged here is not its speed."""

@@ -40,6 +40,7 @@ def shown(capsys: pytest.CaptureFixture[str]) -> Shown:
     return call
 
 
+@pytest.mark.slow
 def test_from_a_sweep_to_its_purge(shown: Shown) -> None:
     best = distroml.sweep("train.py", {"lr": [1, 3]}, at_once=2, tags={"fold": 2})
     head, first, second = shown(

@@ -21,6 +21,7 @@ from tests.runtime.datasets.samples import write_dataset
 from tests.warm.client import warm
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.integration,
     pytest.mark.timeout(360),
     pytest.mark.asyncio(loop_scope="module"),

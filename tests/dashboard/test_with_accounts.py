@@ -18,6 +18,7 @@ from tests.dashboard.tab import MARKUP, WAIT_S, Tab
 from tests.warm.client import warm
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.integration,
     pytest.mark.timeout(360),
     pytest.mark.asyncio(loop_scope="module"),

@@ -22,7 +22,7 @@ from tests.http.test_jobs import finish
 from tests.http.test_recovery_metrics import TIMING
 from tests.http.test_streams import running
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 JOB_LIST = "**/api/jobs?*"
 
@@ -57,6 +57,7 @@ async def test_nobody_signs_in_and_empty_pages_say_what_to_do(api: Api, tab: Tab
     await tab.shows("These runs have the same parameters")
 
 
+@pytest.mark.quick
 async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab) -> None:
     node, job_id = api.node, api.node.submit(resources={"workers": 2})
     node.run(job_id)

@@ -18,6 +18,8 @@ from chaos.processes import own_mark
 from distroml.client import AsyncClient
 from distroml.errors import Unavailable
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("a", "b", "c")
 WAIT_S = 120.0
 ONLY_KNOWN_PORTS = """

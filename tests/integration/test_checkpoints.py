@@ -72,6 +72,7 @@ async def test_a_checkpoint_is_saved_on_demand_and_only_the_newest_are_kept(
             await client.request_checkpoint(job_id)
 
 
+@pytest.mark.slow
 async def test_a_job_goes_on_with_anothers_checkpoint_after_everything_else_is_lost(
     start_cluster: StartCluster, tmp_path: Path
 ) -> None:

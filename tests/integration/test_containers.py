@@ -38,7 +38,10 @@ def _is_allowed() -> bool:
         return False
 
 
-pytestmark = pytest.mark.skipif(not _is_allowed(), reason="needs root and unshare")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not _is_allowed(), reason="needs root and unshare"),
+]
 
 
 class Container:

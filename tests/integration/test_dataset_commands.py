@@ -34,6 +34,8 @@ from tests.runtime.dataset_jobs.ranks import write_documents, write_tokenizer
 from tests.runtime.datasets.samples import number_of, write_dataset
 from tests.warm.client import warm
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 120
 HANG_S = 10
 FLAGS = [*SLOW_NODES, "--hang-floor-ms=3000", f"--hang-ceiling-ms={HANG_S * 1000}"]
@@ -127,6 +129,7 @@ def until(client: Client, job_id: str, holds: Callable[[Json], Any], what: str) 
     return job
 
 
+@pytest.mark.quick
 def test_a_broken_line_fails_at_once_or_is_left_out_and_a_replaced_file_is_found(
     cli: Cli, client: Client
 ) -> None:

@@ -40,7 +40,11 @@ from tests.runtime.checkpoint.object_server import CREDENTIALS
 from tests.runtime.datasets.samples import write_dataset
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(2 * TIMEOUT_S)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(2 * TIMEOUT_S),
+]
 
 FAR_FIRST, FAR_SAMPLES = 1000, 63
 """The dataset in the bucket; with the one on disk it fills twelve batches."""
@@ -143,6 +147,7 @@ async def test_no_failure_changes_what_a_mix_of_disk_and_bucket_is_trained_on(
     assert max(far) - min(far) <= 1
 
 
+@pytest.mark.quick("fsdp")
 @pytest.mark.parametrize(
     "distributed",
     [

@@ -41,7 +41,11 @@ from tests.runtime.checkpoint.object_server import CREDENTIALS
 from tests.runtime.datasets.samples import FORMATS, write_dataset
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(4 * TIMEOUT_S)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(4 * TIMEOUT_S),
+]
 
 DEADLINE_S = 30
 """The cluster's longest: for a start, and for a step. The outage lasts longer for each job."""

@@ -31,7 +31,7 @@ from tests.integration.jobs import (
 )
 from tests.warm.client import warm
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 EVERY = 10
 KEPT = 3
@@ -130,6 +130,7 @@ async def stage() -> AsyncIterator[Stage]:
             await stage.end()
 
 
+@pytest.mark.quick("proposal-after")
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("point", deaths.AGENT_POINTS)
 async def test_the_leader_dies(stage: Stage, point: str, after: bool) -> None:

@@ -11,6 +11,8 @@ from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import UNHURRIED, long_spec, until_step
 
+pytestmark = pytest.mark.slow
+
 STEPS = 250
 
 

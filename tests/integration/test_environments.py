@@ -16,7 +16,7 @@ from distroml.local_cluster import LocalCluster
 from tests.runtime.environments.wheels import build_wheel
 from tests.warm.client import warm
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 PATIENCE_S = 120
 IN_FILE, IN_VARIABLE = "from-a-file-4711", "from-a-variable-0815"

@@ -21,7 +21,7 @@ WAIT_S = 240.0
 
 Python = Callable[..., subprocess.Popen[str]]
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

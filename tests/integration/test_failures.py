@@ -16,6 +16,8 @@ from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import endless_spec, long_spec, until_checkpoint, until_step
 
+pytestmark = pytest.mark.slow
+
 STEPS = 300
 
 
@@ -90,6 +92,7 @@ async def test_a_leader_without_workers_dies_unnoticed_by_training(
         await client.cancel(job_id)
 
 
+@pytest.mark.quick
 async def test_jobs_acknowledged_around_a_leader_kill_exist_exactly_once(
     start_cluster: StartCluster,
 ) -> None:

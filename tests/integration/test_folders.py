@@ -30,6 +30,7 @@ while step < 3:
 """
 
 
+@pytest.mark.quick("local")
 @pytest.mark.parametrize("store", ["local", "file"])
 async def test_all_ranks_resume_from_the_last_whole_save(
     start_cluster: StartCluster, tmp_path: Path, store: str

@@ -12,6 +12,8 @@ from distroml.local_cluster import LocalCluster, LocalNode, free_ports
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import long_spec, until_checkpoint, until_step
 
+pytestmark = pytest.mark.slow
+
 STEPS = 200
 
 
@@ -63,6 +65,7 @@ async def test_a_job_on_learners_outlives_the_leader_and_a_learner(
             assert ours["lines"]
 
 
+@pytest.mark.quick
 async def test_leadership_moves_among_voters_on_a_word_at_any_node(
     start_cluster: StartCluster,
 ) -> None:
@@ -92,6 +95,7 @@ async def test_leadership_moves_among_voters_on_a_word_at_any_node(
             await client.transfer_leadership()
 
 
+@pytest.mark.quick
 async def test_the_only_voter_keeps_leadership_and_says_why(start_cluster: StartCluster) -> None:
     async with (
         start_cluster(nodes=1, slots=0) as cluster,

@@ -115,6 +115,7 @@ async def test_stop_saves_a_final_checkpoint_and_cancel_does_not_wait(
             await client.job(cancelled)
 
 
+@pytest.mark.slow
 async def test_a_run_ends_at_its_time_limit_with_its_state_saved(
     start_cluster: StartCluster,
 ) -> None:
@@ -180,6 +181,7 @@ async def test_bad_specs_make_no_job(
         assert (await client.jobs())["jobs"] == []
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_of_a_stream_does_not_slow_training(
     start_cluster: StartCluster,
 ) -> None:
@@ -215,6 +217,7 @@ async def test_sigterm_hands_over_and_exits_cleanly(start_cluster: StartCluster)
         assert nodes[leader]["status"] == "LEFT"
 
 
+@pytest.mark.slow
 async def test_nodes_that_share_a_key_form_a_cluster_and_one_with_another_key_stays_out(
     start_cluster: StartCluster, tmp_path: Path
 ) -> None:

@@ -21,6 +21,8 @@ from tests.consensus.live import until
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import long_spec, until_status, until_step
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 60.0
 
 
@@ -75,6 +77,7 @@ async def exit_code(node: LocalNode) -> int | None:
     return node.exit_code
 
 
+@pytest.mark.quick
 def test_help_tells_settings_defaults_and_exit_codes() -> None:
     ended = run_node("--help")
     assert ended.returncode == 0
@@ -83,6 +86,7 @@ def test_help_tells_settings_defaults_and_exit_codes() -> None:
         assert part in text
 
 
+@pytest.mark.quick
 def test_wrong_settings_are_one_line_and_exit_code_2(tmp_path: Path) -> None:
     assert_refused(run_node(DISTROML_SLOTS="many"), "environment: slots: Expected `int`")
     (tmp_path / "file").write_text("")
@@ -140,6 +144,7 @@ async def test_the_first_of_three_says_whom_it_waits_for(tmp_path: Path) -> None
         node.kill()
 
 
+@pytest.mark.quick
 async def test_variables_file_and_flags_make_one_node_and_what_is_unknown_is_told(
     alone: LocalNode,
 ) -> None:

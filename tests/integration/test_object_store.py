@@ -25,6 +25,8 @@ from tests.runtime.checkpoint.object_server import (
     object_server,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:

@@ -13,6 +13,8 @@ from tests.integration.dataset_jobs import TIMEOUT_S, bits, completed, registere
 from tests.integration.jobs import SLOW_NODES
 from tests.runtime.datasets.samples import write_dataset
 
+pytestmark = pytest.mark.slow
+
 FILES, SAMPLES_PER_FILE = 16, 64
 
 

@@ -17,7 +17,11 @@ from tests.integration.jobs import SLOW_NODES, kill_workers, long_spec, until_st
 from tests.warm.client import warm
 
 TIMEOUT_S = 240
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(2 * TIMEOUT_S)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(2 * TIMEOUT_S),
+]
 
 SAVES_ON_SIGTERM = """\
 import pathlib, signal, sys, time
@@ -107,6 +111,7 @@ async def until_said(cluster: LocalCluster, client: AsyncClient, job_id: str, wo
     )
 
 
+@pytest.mark.quick
 async def test_a_paused_job_has_no_processes_and_outlasts_the_cluster(
     cluster, client, undisturbed, tmp_path
 ):

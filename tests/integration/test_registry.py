@@ -11,6 +11,8 @@ from tests.integration import registry_node
 from tests.integration.conftest import StartCluster
 from tests.runtime.datasets.samples import write_dataset
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 180.0
 SCRIPT = "import distroml\nprint('samples', len(distroml.dataset('wiki')))\n"
 

@@ -6,10 +6,14 @@ import asyncio
 import shutil
 import urllib.request
 
+import pytest
+
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster, LocalNode
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import endless_spec, kill_workers, restored, until_status, until_step
+
+pytestmark = pytest.mark.slow
 
 
 async def _files(cluster: LocalCluster, client: AsyncClient, job_id: str) -> dict[str, list[str]]:
@@ -80,6 +84,7 @@ async def test_a_host_that_is_lost_with_its_disk_takes_no_checkpoint_with_it(
             assert measured["distroml_checkpoint_files_lost"] == 0
 
 
+@pytest.mark.quick
 async def test_a_broken_copy_is_not_the_end_of_a_checkpoint(start_cluster: StartCluster) -> None:
     async with start_cluster(nodes=3, slots=1) as cluster, cluster.client(timeout_s=60.0) as client:
         spec = endless_spec(workers=3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 from safetensors.torch import load_file
 
 from distroml.client import AsyncClient
@@ -12,6 +13,8 @@ from distroml.runtime.training.state.digest import state_digest
 from distroml.runtime.training.state.train_state import StateBlob
 from tests.integration.conftest import StartCluster
 from tests.runtime.strategies.harness import job
+
+pytestmark = pytest.mark.slow
 
 WAIT_S = 180.0
 

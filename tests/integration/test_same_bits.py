@@ -17,7 +17,7 @@ from tests.soak.play import Bits, digits_job, outcome, play, reached, until_warm
 from tests.soak.schedules import Fault, Harm, draw
 from tests.warm.client import warm
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 STEPS = 150
 ELASTIC_STEPS = 250
@@ -63,6 +63,7 @@ def _most_incidents(schedule: Sequence[Fault]) -> int:
     return sum(max(1, len(fault.ranks)) for fault in schedule)
 
 
+@pytest.mark.quick("the leader")
 @pytest.mark.parametrize("name", SCHEDULES)
 async def test_faults_do_not_change_a_bit(
     cluster: LocalCluster, undisturbed: Bits, name: str

@@ -75,6 +75,7 @@ async def test_the_recipe_for_three_nodes(
     assert token not in cluster.log_tails(1000)
 
 
+@pytest.mark.slow
 async def test_signing_in_at_an_identity_provider(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

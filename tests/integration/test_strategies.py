@@ -18,6 +18,8 @@ from tests.integration.jobs import kill_workers, until_checkpoint
 from tests.runtime.strategies.harness import job
 from tests.soak.play import Played, outcome, until_warm
 
+pytestmark = pytest.mark.slow
+
 Json = dict[str, Any]
 
 STEPS = 24

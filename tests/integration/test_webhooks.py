@@ -2,10 +2,13 @@
 
 import asyncio
 
+import pytest
 import standardwebhooks
 
 from distroml.cli.main import run
 from tests.runtime.notifications.receiver import receiving
+
+pytestmark = pytest.mark.slow
 
 
 async def test_each_is_taken_once_whoever_leads(start_cluster, capsys):

@@ -23,6 +23,7 @@ HAZARDS = {
 """All rows of the table in `consensus.hardening`."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_every_mutant_is_caught() -> None:
     done = subprocess.run(
@@ -57,6 +58,7 @@ def _mutant(**changes: str) -> Mutant:
     return Mutant(**(sound | changes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "why"),
     [

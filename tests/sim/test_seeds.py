@@ -34,6 +34,7 @@ def _play(seeds: int, options: str) -> dict[str, int]:
     return {name.strip(): int(figure) for name, figure in found}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_random_faults_break_no_invariant() -> None:
     figures = _play(SEEDS, "--nodes 1,2,3,5")
@@ -41,6 +42,7 @@ def test_random_faults_break_no_invariant() -> None:
         assert figures[what] > SEEDS / 10, f"{what}: a run without it proves nothing"
 
 
+@pytest.mark.slow
 def test_nodes_of_two_versions_break_no_invariant_and_end_in_one_state() -> None:
     """They are upgraded and go back under random faults; in the end all are of today's, and what is new is used."""
     need_package(FIRST)

@@ -7,6 +7,8 @@ import pytest
 from distroml.http.routes.served import ROUTES
 from tests.http.conformance.run import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.integration
 @pytest.mark.timeout(600)

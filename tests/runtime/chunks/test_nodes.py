@@ -18,7 +18,7 @@ from tests.runtime.isolation.privileges import VISION_UID, needs_root
 from tests.runtime.script.test_jobs import Script
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(600)]
 
 BYTES = "distroml_data_bytes_total"
 USERS = [] if needs_root.args[0] else ["--project-users", f"default={VISION_UID}"]

@@ -98,6 +98,7 @@ def test_a_job_without_an_environment_has_the_nodes_python(node: Node) -> None:
     assert venvs.interpreter_for(plan_of(node.folder), node.code, int) == sys.executable
 
 
+@pytest.mark.quick("uv")
 @with_each_installer
 def test_packages_lie_over_the_nodes_whose_torch_stays(
     node: Node, capfd: pytest.CaptureFixture[str]
@@ -165,6 +166,7 @@ def test_a_projects_dependencies_come_from_where_pip_is_told_to_look(
     assert installed(node.python(project, "pyproject.toml")) == {"alpha-1.0"}
 
 
+@pytest.mark.slow
 @with_each_installer
 def test_a_lock_file_is_installed_with_its_hashes(node: Node) -> None:
     lock = pylock(build_wheel(node.wheels, "alpha"), build_wheel(node.wheels, "torch", TORCH))
@@ -192,6 +194,7 @@ def test_uvs_own_lock_file_needs_uv(node: Node, monkeypatch: pytest.MonkeyPatch)
     assert installed(node.python(None, "uv.lock")) == {"alpha-1.0"}
 
 
+@pytest.mark.slow
 @with_each_installer
 @pytest.mark.parametrize(
     ("wanted", "told"),
@@ -213,6 +216,7 @@ def test_a_failure_is_named_and_leaves_nothing(node: Node, wanted: str, told: st
     assert not node.environments()
 
 
+@pytest.mark.slow
 @with_each_installer
 def test_an_index_that_is_down_is_not_taken_for_a_missing_package(
     node: Node, monkeypatch: pytest.MonkeyPatch

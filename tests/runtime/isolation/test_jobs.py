@@ -31,7 +31,12 @@ from tests.runtime.isolation.privileges import SPEECH_UID, VISION_UID, needs_cgr
 from tests.runtime.script.test_jobs import Script
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module"), needs_root]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.integration,
+    pytest.mark.asyncio(loop_scope="module"),
+    needs_root,
+]
 
 SCRIPT = {"script": "python train.py", "standby": False}
 ADAPTER = {"entrypoint": "train:Adapter", "steps": 1}
@@ -137,6 +142,7 @@ async def test_a_job_has_nothing_of_the_node_or_of_another_project(cluster, star
     await until_none(cluster, lambda: filter(Path.exists, left), "the run's directories to go")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("spec", "told"),
     [

@@ -14,7 +14,7 @@ from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES, until_status
 from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
 WAITS_AT_FIRST = """
     import os, subprocess, sys, time
@@ -100,6 +100,7 @@ def is_gone(pid):
         return True
 
 
+@pytest.mark.quick
 async def test_ranks_find_what_torchrun_would_tell_them(job):
     source = """
         import json, os
@@ -141,6 +142,7 @@ async def test_what_a_killed_worker_leaves_is_ended_and_the_start_is_said_to_be_
     assert all(map(is_gone, children))
 
 
+@pytest.mark.quick
 async def test_a_cancelled_job_leaves_no_process(job):
     await job.submit(WAITS_AT_FIRST)
     (worker,) = await job.workers(stands_by)
@@ -263,6 +265,7 @@ BAD = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", BAD)
 async def test_bad_input_ends_with_a_sentence(job, name):
     source, command, said, starts = BAD[name]

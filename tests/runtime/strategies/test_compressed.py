@@ -11,6 +11,8 @@ from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undis
 from tests.runtime.worker import trained_kinds
 from tests.runtime.worker.agent_stub import AgentStub
 
+pytestmark = pytest.mark.slow
+
 MODEL = {"hidden": 64, "layers": 3}
 
 
@@ -25,6 +27,7 @@ def test_bf16_loses_no_step(agent: AgentStub) -> None:
     assert (played.digest, played.steps_lost) == (undisturbed(agent, spec).digest, [0, 0])
 
 
+@pytest.mark.quick("topk")
 @pytest.mark.parametrize("method", ["powersgd", "topk"])
 def test_a_recovery_replays_from_the_last_copy(agent: AgentStub, method: str) -> None:
     spec = compressed(method, every=3, steps=16)

@@ -12,6 +12,8 @@ from tests.runtime.strategies import fsdp_adapters
 from tests.runtime.strategies.harness import ALL, Kill, RankFailed, Resize, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
 
+pytestmark = pytest.mark.slow
+
 GPT: dict[str, Any] = {
     "model": "transformer",
     "dataset": "text",
@@ -26,6 +28,7 @@ def own(name: str, **fields: Any) -> dict[str, Any]:
     return {"entrypoint": f"{fsdp_adapters.__name__}:{name}", **fields}
 
 
+@pytest.mark.quick
 def test_a_kill_in_any_exchange_of_a_step_costs_no_step_and_no_bit(agent: AgentStub) -> None:
     fields = own("Apart", workers=2, steps=15)
     kills = [Kill(at % 2, step=at, exchange=at) for at in range(1, 14)]
@@ -49,6 +52,7 @@ def test_ranks_and_nodes_are_lost_and_come_back(agent: AgentStub, strategy: str)
     assert played.steps_lost == [1, 0, 0, 0, 0]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("strategy", ["fsdp", "pipeline"])
 def test_a_new_worker_finds_its_strategy_imported(agent: AgentStub, strategy: str) -> None:
     spec = job(strategy, 2, **own("CountsImports", steps=1))
@@ -69,6 +73,7 @@ def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) 
     assert played.outcome.metrics["loss"] == pytest.approx(exact.outcome.metrics["loss"], rel=1e-3)
 
 
+@pytest.mark.quick("gpt")
 @pytest.mark.parametrize(
     "fields",
     [
@@ -112,6 +117,7 @@ def test_no_rank_ever_has_as_much_as_the_model(agent: AgentStub) -> None:
     assert 0.5 < play(agent, spec).outcome.metrics["most"] < 0.75
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("name", "told"),
     [

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.runtime.strategies.harness import ALL, Kill, Resize, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
+
+pytestmark = pytest.mark.slow
 
 
 def test_only_the_loss_of_all_ranks_costs_data_parallel_steps(agent: AgentStub) -> None:

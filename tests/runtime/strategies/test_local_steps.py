@@ -59,6 +59,7 @@ def test_workers_do_not_wait_within_a_round_and_save_the_model_of_a_plain_loop(
     assert list(played.ranks[0].series("loss")) == [1, 2, 3, 4, 5, 6, 7]
 
 
+@pytest.mark.slow
 def test_kills_and_resizes_change_no_bit_and_cost_the_steps_since_the_last_copy(
     agent: AgentStub,
 ) -> None:
@@ -95,6 +96,7 @@ def test_a_rank_may_die_anywhere_in_a_meeting(agent: AgentStub) -> None:
     assert max(played.steps_lost) <= 2
 
 
+@pytest.mark.slow
 def test_what_is_due_within_a_round_is_done_at_its_end_and_a_checkpoint_has_every_worker(
     agent: AgentStub,
 ) -> None:
@@ -105,6 +107,7 @@ def test_what_is_due_within_a_round_is_done_at_its_end_and_a_checkpoint_has_ever
     assert list(calm.ranks[0].series("eval_loss")) == [12, 18]
 
 
+@pytest.mark.slow
 def test_checkpoints_pass_to_and_from_data_parallel_with_each_sample_once(agent: AgentStub) -> None:
     checkpoint = None
     for strategy, steps in (("data_parallel", 3), ("diloco", 9), ("data_parallel", 12)):

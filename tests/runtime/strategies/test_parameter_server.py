@@ -41,6 +41,7 @@ def by_hand(steps: int) -> Tensor:
     return model.weight.data
 
 
+@pytest.mark.quick("Rich-fields0")
 @pytest.mark.parametrize(
     ("adapter", "fields"),
     [
@@ -73,6 +74,7 @@ def test_a_slow_worker_holds_up_nobody_within_the_bound_and_changes_nothing(
     assert list(played.ranks[0].series("loss")) == [1, 2, 3, 4, 5, 6, 7]
 
 
+@pytest.mark.slow
 def test_servers_and_workers_come_and_go_and_no_bit_changes(agent: AgentStub) -> None:
     spec = served("Rich", 4, steps=56, distributed={"servers": 2})
     played = play(
@@ -91,6 +93,7 @@ def test_servers_and_workers_come_and_go_and_no_bit_changes(agent: AgentStub) ->
     assert max(played.steps_lost[1:]) <= STALENESS  # those that were not applied yet
 
 
+@pytest.mark.slow
 def test_a_rank_may_die_anywhere_between_push_and_pull(agent: AgentStub) -> None:
     spec = served("Linear", 3, steps=50, checkpointing={"enabled": False})
     played = play(agent, spec, *(Kill(n % 3, step=4 * n, exchange=n) for n in range(2, 8)))

@@ -10,6 +10,8 @@ from distroml.spec_strategies import SCHEDULES
 from tests.runtime.strategies.harness import ALL, Kill, RankFailed, Resize, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
 
+pytestmark = pytest.mark.slow
+
 ADAPTERS = "tests.runtime.strategies.mesh_adapters"
 GPT: dict[str, Any] = {
     "model": "transformer",
@@ -21,6 +23,7 @@ GPT: dict[str, Any] = {
 }
 
 
+@pytest.mark.quick("1f1b")
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_tied_weights_and_dropout_under_each_schedule(agent: AgentStub, schedule: str) -> None:
     spec = job("pipeline", 3, distributed={"schedule": schedule}, **GPT)
@@ -97,6 +100,7 @@ def test_an_own_train_step_and_evaluate_do_what_they_do_without_stages(agent: Ag
     assert played.outcome.metrics.keys() >= {"highest", "norm", "mean", "calls", "total"}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("does", "error"),
     [

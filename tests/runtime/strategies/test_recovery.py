@@ -10,6 +10,8 @@ from distroml.spec import JobSpec
 from tests.runtime.strategies.harness import ALL, Kill, RankFailed, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
 
+pytestmark = pytest.mark.slow
+
 
 def job_of(kind: str, strategy: str = "data_parallel", **fields: Any) -> JobSpec:
     return job(strategy, 2, entrypoint=f"tests.runtime.strategies.recovery_kinds:{kind}", **fields)
@@ -25,6 +27,7 @@ def test_a_survivor_that_goes_back_keeps_nothing_of_later_steps(
     assert played.digest == undisturbed(agent, job_of("Target")).digest
 
 
+@pytest.mark.quick
 def test_a_group_is_added_once_although_its_step_is_done_twice(agent: AgentStub) -> None:
     kind = {"workers": 2, "entrypoint": "tests.runtime.worker.trained_kinds:GroupAdded"}
     expected = undisturbed(agent, job(**kind)).digest

@@ -9,6 +9,8 @@ import pytest
 from tests.runtime.strategies.harness import ALL, Kill, Played, Resize, job, play
 from tests.runtime.worker.agent_stub import AgentStub
 
+pytestmark = pytest.mark.slow
+
 
 def played(agent: AgentStub, kind: str, nodes: str, *events: Kill | Resize, **knobs: Any) -> Played:
     """A run through ``events`` that has ended with the digest of data_parallel in one process."""
@@ -22,6 +24,7 @@ def played(agent: AgentStub, kind: str, nodes: str, *events: Kill | Resize, **kn
     return run
 
 
+@pytest.mark.quick("Apart-knobs1-5")
 @pytest.mark.parametrize(
     ("kind", "knobs", "exchanges"),
     [
