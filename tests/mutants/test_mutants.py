@@ -23,11 +23,12 @@ HAZARDS = {
 """All rows of the table in `consensus.hardening`."""
 
 
-@pytest.mark.slow
+@pytest.mark.quick("first")
 @pytest.mark.timeout(900)
-def test_every_mutant_is_caught() -> None:
+@pytest.mark.parametrize("mutants", [MUTANTS[:1], MUTANTS[1:]], ids=["first", "others"])
+def test_every_mutant_is_caught(mutants: list[Mutant]) -> None:
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-m", "tests.mutants"],
+        [sys.executable, "-W", "ignore", "-m", "tests.mutants", *(one.name for one in mutants)],
         cwd=ROOT,
         env=os.environ | {"PYTEST_ADDOPTS": ""},
         capture_output=True,
@@ -35,7 +36,7 @@ def test_every_mutant_is_caught() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{len(MUTANTS)} of {len(MUTANTS)} caught" in done.stdout
+    assert f"{len(mutants)} of {len(mutants)} caught" in done.stdout
 
 
 def test_every_hazard_has_a_mutant_or_a_reason() -> None:

@@ -60,6 +60,7 @@ def victim(where: str, point: str, moment: str, number: int) -> tuple[bool, list
     return process.exitcode == 0, committed
 
 
+@pytest.mark.quick("sync-after")
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("point", ["snapshot", *FILE_POINTS, "report"])
 def test_wherever_it_dies_what_was_committed_is_whole(
@@ -76,6 +77,7 @@ def test_wherever_it_dies_what_was_committed_is_whole(
     raise AssertionError(f"more than {MOST_OCCURRENCES} times at '{point}'")
 
 
+@pytest.mark.quick("complete-after")
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("point", S3_POINTS)
 def test_wherever_it_dies_what_is_in_a_bucket_is_whole(
