@@ -77,6 +77,8 @@ class Composition:
     def __init__(self, config: NodeConfig, incarnation: int) -> None:
         self.config = config
         self.incarnation = incarnation
+        self._changed_locally = False
+        """Since this node's last report."""
         settings = config.settings
         others = {name: at for name, at in config.voters.items() if name != config.name}
         learns = config.advertise is not None
@@ -355,6 +357,7 @@ class Composition:
         self.comparison.keep(self.replica.state.nodes)
         self._converge_due.set()
         self.collector.on_events(events)
+        self.history.expect_readers()
         self.barriers.on_applied()
         self.copies.for_workers.on_applied()
         self.blobs.on_applied(outcome.job_id)
@@ -416,8 +419,11 @@ class Composition:
             self.coordinator.kick()
 
     def _take_own_report(self, report: NodeReport) -> None:
-        self.observations.take(report)
-        self.coordinator.kick()
+        if self.observations.take_and_compare(report).news or self._changed_locally:
+            self.coordinator.kick()
+        self._changed_locally = False
 
     def _local_change(self) -> None:
+        self._changed_locally = True
+        self.history.expect_readers()
         self.reporter.kick()

@@ -1,17 +1,34 @@
-"""Waiting in loops that have work both after an event and at intervals."""
+"""How a node's periodic loops wait. Waking a process beside busy workers costs more than most rounds of such a loop do, so
+they all wake at the same moments."""
 
 from __future__ import annotations
 
 import asyncio
+import math
+from typing import Final
+
+GRID_S: Final = 0.1
 
 
-async def wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
-    """Return once ``event`` is set or the time is up, with the event cleared.
+def aligned_s(interval_s: float, now_s: float) -> float:
+    """The pause until the last multiple of ``GRID_S`` within an interval. One that is no such multiple itself is kept."""
+    steps = round(interval_s / GRID_S)
+    if steps < 1 or not math.isclose(steps * GRID_S, interval_s):
+        return interval_s
+    # A timer may fire a rounding error early, which must not count as the step before.
+    return min(interval_s, (math.floor(now_s / GRID_S + 1e-4) + steps) * GRID_S - now_s)
 
-    ``asyncio.timeout`` would cancel the task each time, which costs more than most rounds of such a loop.
-    """
+
+async def pause(interval_s: float) -> None:
+    """Sleep between two rounds, for at most ``interval_s``."""
+    await asyncio.sleep(aligned_s(interval_s, asyncio.get_running_loop().time()))
+
+
+async def wait_and_clear(event: asyncio.Event, interval_s: float) -> None:
+    """As ``pause``, or until ``event`` is set; it is cleared. Unlike ``asyncio.timeout``, this cancels no task."""
     if not event.is_set():
-        timer = asyncio.get_running_loop().call_later(timeout_s, event.set)
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(aligned_s(interval_s, loop.time()), event.set)
         try:
             await event.wait()
         finally:

@@ -24,8 +24,8 @@ from tests.node.counting import Calls, Clock, Loop, three_nodes
 
 MAX_CALLS_PER_SUBMIT = 1150
 """On all three nodes together."""
-MAX_IDLE_CALLS_PER_S = 6000
-MAX_IDLE_WAKEUPS_PER_S = 21
+MAX_IDLE_CALLS_PER_S = 5700
+MAX_IDLE_WAKEUPS_PER_S = 15
 """Both for one node."""
 CLIENTS = 18
 ROUNDS = 3

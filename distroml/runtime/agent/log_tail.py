@@ -119,11 +119,12 @@ class LogTail:
             self._decoder.reset()
             if self.mask:  # the gap may have cut a secret in two
                 self._held, read = "", read.partition(b"\n")[2]
-        first, *others = self._masked(read, final).split("\n")
-        self._line.add(first)
-        for other in others:
-            texts += self._end_line()
-            self._line.add(other)
+        if read or skipped or final:
+            first, *others = self._masked(read, final).split("\n")
+            self._line.add(first)
+            for other in others:
+                texts += self._end_line()
+                self._line.add(other)
         texts += self._end_line() if final and self._line.begun else self._moving_bar()
         self._last.extend(texts)
         return texts

@@ -42,6 +42,7 @@ from distroml.runtime.control.sockets import socket_path
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.isolation.sandboxes import Sandboxes
 from distroml.runtime.replicas.for_workers import ALONE, ForWorkers
+from distroml.runtime.wakeups import pause
 
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
@@ -430,7 +431,7 @@ class Supervisor:
 
     async def _tend_always(self) -> None:
         while True:
-            await asyncio.sleep(TEND_S)
+            await pause(TEND_S)
             self.tend()
             self._prune_when_due()
 

@@ -63,7 +63,7 @@ MAX_PENDING_METRICS = 4096
 MAX_METRICS_PER_FRAME = 1024
 MAX_REPEATED_METRICS = MAX_PENDING_METRICS
 """The newest metrics are resent, since a crashed agent may not have written them. Writing takes
-only about 50 ms, but a restarted agent receives the whole backlog at once."""
+only about 0.2 s, but a restarted agent receives the whole backlog at once."""
 MAX_LIFECYCLE_FRAMES = 4096
 """An agent that leaves this many frames unread counts as dead."""
 READ_BYTES = 65_536

@@ -35,13 +35,14 @@ from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.coordinator.queue_window import PresentPart, only_queues
 from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
 from distroml.runtime.coordinator.run_clocks import RunClocks
+from distroml.runtime.coordinator.steady import is_steady
 from distroml.runtime.coordinator.storage_quota import StorageMeter
 from distroml.runtime.wakeups import wait_and_clear
 
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
-FOLLOWER_TURN_S = 0.5
-"""The same on other nodes, whose turns only tell that the event loop runs (``STALL_S``)."""
+STEADY_TURNS = 2
+"""The pause is this many times as long while all ``is_steady``, and on nodes that do not lead."""
 PAUSE_PER_TURN = 3.0
 """Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter
 of the loop at most."""
@@ -156,7 +157,8 @@ class Coordinator:
         self._storage = StorageMeter()
         self._present = PresentPart()
         self._queued = 0
-        """In the last turn."""
+        self._is_steady = False
+        """Both as of the last turn."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
         self._reasons: dict[str, str] = {}
@@ -169,7 +171,6 @@ class Coordinator:
         self._term = 0
         self._leader_since_s = 0.0
         self._awake_since_s = 0.0
-        self._awake_at_s = time.monotonic()
         self.decisions: dict[str, int] = {}
         """Decisions taken by this node while it led, by command."""
 
@@ -189,8 +190,6 @@ class Coordinator:
         """Something changed: take a turn soon, if this node leads or did so in its last one."""
         if self._facts is not None or self._raft.is_leader:
             self._kicked.set()
-        else:
-            self._note_awake(time.monotonic())
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Replica listener."""
@@ -237,30 +236,29 @@ class Coordinator:
         return FAR_BEHIND if is_behind else self._reasons.get(job_id)
 
     async def _run(self) -> None:
-        self._awake_at_s = time.monotonic()
+        last_s = time.monotonic()
         while True:
-            await wait_and_clear(self._kicked, TURN_S if self._raft.is_leader else FOLLOWER_TURN_S)
+            await wait_and_clear(self._kicked, TURN_S * (STEADY_TURNS if self._is_steady else 1))
             now_s = time.monotonic()
-            self._note_awake(now_s)
+            if now_s - last_s > STALL_S:
+                self._awake_since_s = now_s
             try:
                 self._turn(Now(self._clock.now(), now_s))
             except Exception:  # a defect in one turn must not end coordination
                 _log.exception("a turn of the coordinator failed")
-            self._note_awake(time.monotonic())
-            took_s = self._awake_at_s - now_s
+            last_s = time.monotonic()
+            took_s = last_s - now_s
+            if took_s > STALL_S:
+                self._awake_since_s = last_s
             if took_s > FREE_TURN_S:
                 await asyncio.sleep(min(PAUSE_PER_TURN * took_s, MAX_PAUSE_S))
             elif self._kicked.is_set():
                 await asyncio.sleep(0)
 
-    def _note_awake(self, now_s: float) -> None:
-        if now_s - self._awake_at_s > STALL_S:
-            self._awake_since_s = now_s
-        self._awake_at_s = now_s
-
     def _turn(self, now: Now) -> None:
         if self._facts is not None and not (self._raft.is_leader and self._raft.term == self._term):
             self._step_down()
+        self._is_steady = not self._raft.is_leader
         if not self._raft.is_leader or not self._may_decide():
             return
         if self._facts is None:
@@ -275,6 +273,7 @@ class Coordinator:
         decisions = reconcile(state, self._facts, now, settings)
         decisions = with_next_generations(state, self._facts, now, settings, decisions)
         self._carry_out(decisions, now.monotonic_s)
+        self._is_steady = not decisions and is_steady(active, self._facts)
 
     def _seen_state(self) -> ClusterState:
         state = self._replica.state

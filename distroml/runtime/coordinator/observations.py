@@ -89,17 +89,21 @@ class Observations:
             if not self._may_tell(peer, told):
                 self.refused += 1
                 return NOTHING
-            before = self._heard.get(told.node)
-            known = None if before is None else before.telling or _telling(before.report)
-            if not self.take(told):
-                return NOTHING
-            self._heard[told.node].telling = telling = _telling(told)
-            return Received((told,), telling != known)
+            return self.take_and_compare(told)
         others = [unreserved(report) for report in told if report.node != self._name]
         allowed = [report for report in others if self._may_tell(peer, report)]
         self.refused += len(others) - len(allowed)
         taken = tuple(report for report in allowed if self.take(report))
         return Received(taken, bool(taken))
+
+    def take_and_compare(self, report: NodeReport) -> Received:
+        """``take``, which also tells whether the report has news."""
+        before = self._heard.get(report.node)
+        known = None if before is None else before.telling or _telling(before.report)
+        if not self.take(report):
+            return NOTHING
+        self._heard[report.node].telling = telling = _telling(report)
+        return Received((report,), telling != known)
 
     def _may_tell(self, peer: str, report: NodeReport) -> bool:
         if report.node == peer:

@@ -40,7 +40,7 @@ from distroml.runtime.wakeups import wait_and_clear
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.25
+TICK_S = 0.3
 COMPARE_EVERY_S = 2.0
 """Time between comparisons of digests with each peer."""
 RECENT_JOBS = 16
@@ -282,6 +282,8 @@ class HistoryReplicator:
         self._send(peer, Records(message.number, tuple(chunks)))
 
     def _on_records(self, peer: str, message: Records) -> None:
+        if self._catching_up.jobs:
+            self._store.expect_readers()
         self._pulls.take(peer, message)
         self._pulls.pump()
 

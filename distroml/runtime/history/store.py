@@ -109,7 +109,9 @@ class HistoryStore:
         if self._writeback.pending_bytes <= self.limits.pending_bytes:
             self._writeback.pending_bytes += stream.accept(first_seq, records)
             stream.local = local
-            self._writeback.mark(stream)
+            is_series = key.kind == "metrics" and stream.written > 0
+            is_awaited = not is_series or self._subscriptions.follow(key.job_id)
+            self._writeback.mark(stream, is_awaited=is_awaited)
         return stream.accepted
 
     def skip_to(self, key: StreamKey, seq: int, told: Sequence[bytes] = ()) -> int:
@@ -139,6 +141,10 @@ class HistoryStore:
     def hurry(self) -> None:
         """Start writing pending records now, because a caller is waiting for them."""
         self._writeback.hurry()
+
+    def expect_readers(self) -> None:
+        """Something happened after which metrics may be read, such as the end of a job: write them within ``flush_s``."""
+        self._writeback.expect_readers()
 
     def flush(self) -> None:
         """Write all that is pending now; for a store that was not started."""

@@ -131,6 +131,10 @@ class Subscriptions:
             if not of_job:
                 del self._by_job[subscription.job_id]
 
+    def follow(self, job_id: str) -> bool:
+        """Whether any is about this job."""
+        return job_id in self._by_job
+
     def publish(self, written: Written) -> None:
         """Push to all who follow the job; those that are too slow end."""
         for subscription in tuple(self._by_job.get(written.key.job_id, ())):

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import shutil
+import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,12 +22,16 @@ from distroml.runtime.history.outline import fold
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.segments import write_at
 from distroml.runtime.history.streams import Stream, StreamWrite
-from distroml.runtime.wakeups import wait_and_clear
+from distroml.runtime.wakeups import aligned_s
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 """Pause after the disk refused a write."""
+PATIENCE = 4
+"""Records that nobody waits for may wait this many times ``flush_s``: a write costs the same for one step and for many."""
+EAGER_S = 0.5
+"""For how long all records count as awaited after a sign of readers."""
 
 
 class _Removal(NamedTuple):
@@ -58,18 +63,19 @@ class Writeback:
         self._flush_s = flush_s
         self._dirty: dict[StreamKey, Stream] = {}
         self._doomed: list[_Removal] = []
-        self._wake = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._due = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._eager_until_s = 0.0
         self._idle = asyncio.Event()
         self._idle.set()
         self._thread: ThreadPoolExecutor | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def mark(self, stream: Stream) -> None:
+    def mark(self, stream: Stream, *, is_awaited: bool = True) -> None:
         """Schedule a write of the stream if it has pending data."""
         if stream.dirty:
             self._dirty[stream.key] = stream
-            self._awaken()
+            self._awaken(is_awaited=is_awaited)
 
     def doom(self, paths: Iterable[Path]) -> None:
         """Schedule the removal of files or directories."""
@@ -93,6 +99,8 @@ class Writeback:
         """Write in the background from now on."""
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
         self._task = asyncio.create_task(self._run(), name="history-writeback")
+        if self._dirty or self._doomed:
+            self._awaken()
 
     async def close(self) -> None:
         """Stop the background task, then write what is pending."""
@@ -101,6 +109,7 @@ class Writeback:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
             self._task = None
+        self._cancel_timer()
         if self._thread is not None:
             await asyncio.to_thread(self._thread.shutdown)
             self._thread = None
@@ -108,8 +117,15 @@ class Writeback:
 
     def hurry(self) -> None:
         """Start writing pending records now, without waiting for more."""
+        self.expect_readers()
         if self._dirty:
-            self._hurry.set()
+            self._due.set()
+
+    def expect_readers(self) -> None:
+        """Treat pending records, and those that come soon, as awaited."""
+        self._eager_until_s = time.monotonic() + EAGER_S
+        if self._dirty:
+            self._awaken()
 
     async def settled(self) -> None:
         """Return once everything accepted and doomed so far is dealt with."""
@@ -128,9 +144,24 @@ class Writeback:
         _write([], self._take_doomed())
         self._rest()
 
-    def _awaken(self) -> None:
+    def _awaken(self, *, is_awaited: bool = True) -> None:
         self._idle.clear()
-        self._wake.set()
+        if self._task is None:
+            return
+        loop = self._task.get_loop()
+        now_s, wait_s = loop.time(), self._flush_s
+        if not is_awaited and time.monotonic() >= self._eager_until_s:
+            if self._timer is not None:
+                return
+            wait_s = aligned_s(PATIENCE * wait_s, now_s)
+        if self._timer is None or now_s + wait_s < self._timer.when():
+            self._cancel_timer()
+            self._timer = loop.call_at(now_s + wait_s, self._due.set)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _rest(self) -> None:
         if not self._dirty and not self._doomed:
@@ -138,9 +169,9 @@ class Writeback:
 
     async def _run(self) -> None:
         while True:
-            await self._wake.wait()
-            await wait_and_clear(self._hurry, self._flush_s)
-            self._wake.clear()
+            await self._due.wait()
+            self._due.clear()
+            self._cancel_timer()
             batch, doomed = self._take(), self._take_doomed()
             loop = asyncio.get_running_loop()
             write = loop.run_in_executor(self._thread, _write, batch, doomed)
@@ -180,7 +211,8 @@ class Writeback:
             else:
                 stream.commit(write)
                 done.append(write)
-            self.mark(stream)
+            # What came during the write has set its own timer.
+            self.mark(stream, is_awaited=error is not None)
         self._committed(done)
 
 

@@ -20,6 +20,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.notifications.destinations import shown
 from distroml.runtime.notifications.message import new_secret
 from distroml.runtime.notifications.posting import post
+from distroml.runtime.wakeups import pause
 from distroml.webhooks import ANSWER_TIMEOUT_S, LEASE_S, Delivery, DeliveryStatus, Outbox
 
 LOOK_EVERY_S = 0.5
@@ -80,7 +81,7 @@ class Notifier:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await pause(LOOK_EVERY_S)
             if self._leads():
                 for project, outbox in self._state().notifications.outboxes.items():
                     self._begin_due(project, outbox)

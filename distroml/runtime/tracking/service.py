@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from distroml.runtime.tracking.follower import Follower, Sources
+from distroml.runtime.wakeups import pause
 
 LOOK_EVERY_S = 0.5
 JOBS_PER_TURN = 500
@@ -35,7 +36,7 @@ class TrackingService:
         """For as long as the node runs."""
         try:
             while True:
-                await asyncio.sleep(LOOK_EVERY_S)
+                await pause(LOOK_EVERY_S)
                 self._followers = await self._wanted() if self._leads() else {}
                 self._turns = {key: turn for key, turn in self._turns.items() if not turn.done()}
                 for key, turn in self._turns.items():

@@ -19,6 +19,7 @@ from distroml.consensus.raft import RaftNode
 from distroml.consensus.raft_types import NotLeader
 from distroml.consensus.state import ClusterState
 from distroml.errors import UNDECODABLE, DistroMLError, Unavailable
+from distroml.runtime.wakeups import pause
 from distroml.runtime.worker_groups.expiry import Heartbeat, Silences, abandoned
 
 TICK_S = 0.5
@@ -66,7 +67,7 @@ class Heartbeats:
     async def run(self) -> None:
         """Tick until cancelled."""
         while True:
-            await asyncio.sleep(TICK_S)
+            await pause(TICK_S)
             try:
                 await self.tick()
             except (DistroMLError, NotLeader, TimeoutError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -10,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distroml.errors import TooManyRequests
-from distroml.runtime.history import segments
+from distroml.runtime.history import segments, writeback
 from distroml.runtime.history.limits import HistoryLimits, to_evict
 from distroml.runtime.history.records import MAX_RECORD_BYTES
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.history.subscriptions import Written
-from tests.runtime.history.histories import JOB, content, key, lines
+from tests.runtime.history.histories import JOB, content, key, lines, metric
 
 SMALL = HistoryLimits(
     segment_bytes=1000, log_stream_bytes=4000, metric_stream_bytes=4000, job_bytes=12_000
@@ -286,6 +287,32 @@ def test_idle_jobs_are_closed_and_opened_again(tmp_path: Path) -> None:
         assert store.append(key(job_id=job_id), 4, lines(4, 6)) == 6
     store.flush()
     assert all(store.read(key(job_id=job_id), 0) == lines(0, 6) for job_id in jobs)
+
+
+@pytest.mark.parametrize("sign", ["subscription", "log line", "event", "hurry"])
+async def test_steady_metrics_are_collected_until_there_is_a_sign_of_readers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str
+) -> None:
+    monkeypatch.setattr(writeback, "PATIENCE", 1e9)
+    series = key(kind="metrics")
+    async with HistoryStore(tmp_path, HistoryLimits(flush_s=0.001)) as store, asyncio.timeout(30):
+        store.append(series, 0, [metric(0)])
+        await store.settled()
+        store.append(series, 1, [metric(1)])
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(store.settled(), 0.02)
+        match sign:
+            case "subscription":
+                store.subscribe(JOB)
+            case "log line":
+                store.append(key(), 0, lines(0, 1))
+            case "event":
+                store.expect_readers()
+            case _:
+                store.hurry()
+        store.append(series, 2, [metric(2)])
+        await store.settled()
+        assert store.span(series) == (0, 3)
 
 
 async def test_background_writing_and_subscriptions(tmp_path: Path) -> None:
