@@ -17,8 +17,7 @@ from typing import Any
 
 import msgspec
 
-from distroml import local_cluster
-from tests.warm.process import CHANNEL, NODES, WORKERS, Request, python_path
+from tests.warm.process import CHANNEL, NODES, TORCH, WORKERS, Request, python_path
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
@@ -33,11 +32,11 @@ ENVIRONMENT = {
     NODES: {"OMP_NUM_THREADS": "1"},
 }
 """What is read only when an interpreter or a library starts: as agents start their forkservers, and clusters their nodes."""
+ENVIRONMENT[TORCH] = ENVIRONMENT[WORKERS]
 NODE_PARENTS = 3
 """The nodes of a cluster come from different interpreters: with one seed for hashes they would agree on the order of sets."""
 
 _WARM_NODE = "tests.warm.node"
-_launch = local_cluster._launch
 _parents = itertools.cycle(range(NODE_PARENTS))
 
 
@@ -86,9 +85,16 @@ def warm(
     *, module: str = "distroml.node", environ: Mapping[str, str] | None = None, **options: Any
 ) -> dict[str, Any]:
     """Arguments of a ``LocalCluster`` whose nodes and their forkservers are forked."""
-    local_cluster._launch = _launch_or_fork
+    _fork_nodes()
     added = {ADDRESS: name(), NODE_MODULE: module}
     return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
+
+
+def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
+    """The same for nodes of the commit to whose package ``environ`` leads. Only their forkservers are forked."""
+    paths = os.pathsep.join([*python_path(environ), str(ROOT)])
+    added = {ADDRESS: _start(TORCH), NODE_MODULE: "distroml.node", "PYTHONPATH": paths}
+    return {"module": _WARM_NODE, "environ": {**environ, **added}}
 
 
 def name() -> str:
@@ -96,9 +102,16 @@ def name() -> str:
     return os.environ.get(ADDRESS) or _start(WORKERS)
 
 
-def _launch_or_fork(command: list[str], log: int, environ: Mapping[str, str]) -> Any:
+@functools.cache
+def _fork_nodes() -> None:
+    from distroml import local_cluster  # here, since nodes of earlier commits import this module
+
+    local_cluster._launch = functools.partial(_launch_or_fork, local_cluster._launch)
+
+
+def _launch_or_fork(launch: Any, command: list[str], log: int, environ: Mapping[str, str]) -> Any:
     if command[2] != _WARM_NODE or _changes_imports(environ):
-        return _launch(command, log, environ)
+        return launch(command, log, environ)
     return _fork(_start(NODES, next(_parents)), command, [log], environ)
 
 

@@ -24,6 +24,8 @@ import msgspec
 CHANNEL = "CHANNEL"
 MAX_REQUEST_BYTES = 128 * 1024
 WORKERS, NODES = "workers", "nodes"
+TORCH = "torch"
+"""For forkservers of earlier commits, which must find nothing of today's package imported."""
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -39,13 +41,13 @@ def main() -> None:
     """Serve until nobody is left who could ask. What is forked goes on from here."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
-    {WORKERS: _prepare_workers, NODES: _prepare_nodes}[kind]()
+    {WORKERS: _prepare_workers, NODES: _prepare_nodes, TORCH: _prepare_torch}[kind]()
     gc.freeze()  # a collection in what is forked would copy every page
     gc.enable()
     request, descriptors = _serve(listener)
     _become(request, *descriptors)
     importlib.import_module(request.module).main()
-    if kind == WORKERS:
+    if kind != NODES:
         os._exit(0)  # unloading torch takes half a second
 
 
@@ -53,6 +55,10 @@ def _prepare_workers() -> None:
     from distroml.runtime.worker.forkserver import preload
 
     preload()
+
+
+def _prepare_torch() -> None:
+    import torch._dynamo  # noqa: F401 - with all else of torch that forkservers import
 
 
 def _prepare_nodes() -> None:
@@ -119,7 +125,8 @@ def _become(request: Request, output: int, *_channel: int) -> None:
     os.chdir(request.directory)
     os.environ.clear()
     os.environ.update(request.environ)
-    sys.path[:] = [request.directory, *python_path(request.environ), *installed]
+    here = [] if request.environ.get("PYTHONSAFEPATH") else [request.directory]
+    sys.path[:] = [*here, *python_path(request.environ), *installed]
 
 
 def python_path(environ: Mapping[str, str]) -> list[str]:
