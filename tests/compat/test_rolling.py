@@ -14,17 +14,30 @@ import pytest
 import pytest_asyncio
 from msgspec import Struct
 
+from distroml import levels
 from distroml.client import AsyncClient
 from distroml.errors import Conflict
-from distroml.local_cluster import LocalCluster
+from distroml.local_cluster import NODE_MODULE, LocalCluster
+from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from tests.compat.rolling import PATIENCE_S, in_use, replace, same_state
 from tests.compat.store import SNAPSHOT_ENTRIES
-from tests.compat.versions import AT_LEVEL_4, FIRST, need_package
+from tests.compat.versions import (
+    AT_LEVEL_4,
+    AT_LEVEL_7,
+    FIRST,
+    NotInClone,
+    Package,
+    last_at_level,
+    need_package,
+    warm_at,
+)
 from tests.integration.jobs import until_checkpoint
 from tests.soak.play import Bits, outcome
+from tests.warm.client import warm
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
+PREVIOUS_LEVEL = "previous_level"
 USER_CODE = Path(__file__).parent / "user_code"
 JOB: dict[str, Any] = {  # it needs two of three nodes
     "entrypoint": "paced:Paced",
@@ -48,35 +61,57 @@ class Stage(Struct, frozen=True):
     undisturbed: Bits
     workers_differ: bool
     """Workers of the two versions cannot train together, so the state goes through a checkpoint."""
+    levels_differ: bool
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=[FIRST, AT_LEVEL_4])
+def _package(start: str) -> Package:
+    if start != PREVIOUS_LEVEL:
+        return need_package(start)
+    try:
+        return need_package(last_at_level(levels.NEWEST - 1))
+    except NotInClone as error:
+        pytest.skip(f"needs the package of the previous level: {error}")
+
+
+def _environ(base: Mapping[str, str], slow: Path) -> dict[str, str]:
+    paths = os.pathsep.join(filter(None, [base.get("PYTHONPATH"), str(USER_CODE)]))
+    added = {"OMP_NUM_THREADS": "1", "PACED_WHILE": str(slow), "PYTHONPATH": paths}
+    return {**os.environ, **base, **added}
+
+
+@pytest_asyncio.fixture(
+    scope="module", loop_scope="module", params=[FIRST, AT_LEVEL_4, PREVIOUS_LEVEL, AT_LEVEL_7]
+)
 async def stage(request: pytest.FixtureRequest) -> AsyncIterator[Stage]:
     """All nodes are of the earlier version."""
-    package = need_package(request.param)
+    package = _package(request.param)
+    if request.param == PREVIOUS_LEVEL:
+        # As for users, a node that comes back has no workers until it has imported torch.
+        old, new = {"module": NODE_MODULE, "environ": package.environ}, {"environ": {}}
+    else:
+        old, new = warm_at(package), warm()
     with tempfile.TemporaryDirectory(prefix="dml-") as place:
         slow = Path(place) / "slow"
-        earlier, today = (
-            {
-                **environ,
-                "OMP_NUM_THREADS": "1",
-                "PACED_WHILE": str(slow),
-                "PYTHONPATH": os.pathsep.join([*paths, str(USER_CODE)]),
-            }
-            for environ, paths in ((package.environ, [str(package.path)]), (os.environ, []))
-        )
+        earlier, today = _environ(old["environ"], slow), _environ(new["environ"], slow)
         cluster = LocalCluster(
             Path(place),
             slots=1,
             arguments=["--snapshot-entries", str(SNAPSHOT_ENTRIES)],
             environ=earlier,
+            module=old["module"],
         )
         async with cluster:
             async with cluster.client(timeout_s=PATIENCE_S) as client:
                 job_id = (await client.submit(JOB))["job_id"]
                 played = await outcome(client, await client.wait(job_id, PATIENCE_S))
             yield Stage(
-                cluster, earlier, today, slow, played.bits, workers_differ=request.param == FIRST
+                cluster,
+                earlier,
+                today,
+                slow,
+                played.bits,
+                workers_differ=package.worker_protocol != WORKER_PROTOCOL,
+                levels_differ=package.level != levels.NEWEST,
             )
 
 
@@ -115,9 +150,10 @@ async def test_a_job_trains_through_an_upgrade_to_the_same_bits(stage: Stage) ->
             for name in ("b", "c"):
                 await replace(cluster, name, stage.today)
                 await client.transfer_leadership(name)
-            async with cluster.client("c") as upgraded:
-                with pytest.raises(Conflict, match=r"a: .*install the new version"):
-                    await upgraded.finish_upgrade()
+            if stage.levels_differ:
+                async with cluster.client("c") as upgraded:
+                    with pytest.raises(Conflict, match=r"a: .*install the new version"):
+                        await upgraded.finish_upgrade()
             await replace(cluster, "a", stage.today)
-            await client.finish_upgrade()
+            assert (await client.finish_upgrade())["level"] == levels.NEWEST
         await same_state(cluster)

@@ -7,6 +7,7 @@ about it (``distroml.local_cluster``, the client) is today's.
 from __future__ import annotations
 
 import atexit
+import compileall
 import functools
 import importlib.util
 import io
@@ -18,10 +19,13 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import pysyncobj
 import pytest
 from msgspec import Struct
+
+from tests.warm.client import warm_earlier
 
 ROOT = Path(__file__).parents[2]
 FIRST = "2bc8b45"
@@ -30,7 +34,9 @@ AT_LEVEL_2 = "f1f4591"
 """One of those that know level 2 and nothing newer."""
 AT_LEVEL_4 = "6fe288a"
 AT_LEVEL_5 = "505018e"
+AT_LEVEL_7 = "39b54a0"
 
+_LEVELS = "distroml/levels.py"
 _IMPORTS = re.compile(r"^(\s*(?:from|import) )(distroml|pysyncobj)\b", re.MULTILINE)
 
 
@@ -51,6 +57,48 @@ class Package(Struct, frozen=True):
         # Without PYTHONSAFEPATH the working directory comes first, and it may have today's package.
         return {**os.environ, "PYTHONPATH": str(self.path), "PYTHONSAFEPATH": "1"}
 
+    @property
+    def level(self) -> int:
+        """The newest that it knows."""
+        return self._constant(_LEVELS, "NEWEST")
+
+    @property
+    def worker_protocol(self) -> int:
+        return self._constant("distroml/runtime/control/protocol.py", "WORKER_PROTOCOL")
+
+    def _constant(self, file: str, name: str) -> int:
+        """The first version has neither levels nor protocols, and counts as 1 of both."""
+        return 1 if self.commit == FIRST else _number_in((self.path / file).read_text(), name)
+
+
+def _number_in(source: str, name: str) -> int:
+    (number,) = re.findall(rf"^{name}\b.* = (\d+)$", source, re.MULTILINE)
+    return int(number)
+
+
+def _git(*arguments: str) -> bytes:
+    try:
+        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=True).stdout
+    except FileNotFoundError:
+        raise NotInClone("git is not installed") from None
+    except subprocess.CalledProcessError as error:
+        said = error.stderr.decode(errors="replace").strip()
+        raise NotInClone(f"'git {' '.join(arguments)}' fails here ({said})") from None
+
+
+def last_at_level(level: int) -> str:
+    """The latest commit that knows this level and no newer one.
+
+    Raises:
+        NotInClone: the history does not reach back to it.
+    """
+    raising = _git("log", "--first-parent", "--format=%H", "-G^NEWEST", "--", _LEVELS)
+    # HEAD is that commit while the next level is not committed yet.
+    for commit in ("HEAD", *(f"{one}^" for one in raising.decode().split())):
+        if _number_in(_git("show", f"{commit}:{_LEVELS}").decode(), "NEWEST") == level:
+            return _git("rev-parse", "--short", commit).decode().strip()
+    raise NotInClone(f"no commit here has level {level} as its newest")
+
 
 @functools.cache
 def package_at(commit: str) -> Package:
@@ -59,15 +107,7 @@ def package_at(commit: str) -> Package:
     Raises:
         NotInClone: git or the commit is missing, as in a shallow clone.
     """
-    try:
-        archive = subprocess.run(
-            ["git", "archive", commit, "distroml"], cwd=ROOT, capture_output=True, check=True
-        ).stdout
-    except FileNotFoundError:
-        raise NotInClone("git is not installed") from None
-    except subprocess.CalledProcessError as error:
-        said = error.stderr.decode(errors="replace").strip()
-        raise NotInClone(f"git has no commit {commit} here ({said})") from None
+    archive = _git("archive", commit, "distroml")
     path = Path(tempfile.mkdtemp(prefix=f"distroml-{commit}-"))
     atexit.register(shutil.rmtree, path, ignore_errors=True)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
@@ -98,6 +138,12 @@ def importable(commit: str) -> str:
         given = os.environ.get("PYTHONPATH")
         os.environ["PYTHONPATH"] = os.pathsep.join([*([given] if given else []), str(beside)])
     return names["distroml"]
+
+
+def warm_at(package: Package) -> dict[str, Any]:
+    """Arguments of a ``LocalCluster`` of that commit's nodes; one import of torch serves those of all commits."""
+    compileall.compile_dir(package.path, quiet=1)  # or all nodes compile it, at the same time
+    return warm_earlier(package.environ)
 
 
 def need_package(commit: str) -> Package:
