@@ -15,6 +15,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from distroml import __version__
+from distroml.http.app import _description
 from distroml.node import main as node
 
 SERVES = b": API http"
@@ -61,6 +63,7 @@ def _serves(last: int) -> bool:
 
 def main() -> None:
     """The process."""
+    _description(__version__)  # most of the CPU time of a start, and no step of it
     deaths = next(deaths for deaths in range(MOST_STEPS) if _serves(deaths + 1))
     print(deaths)
 

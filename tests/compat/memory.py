@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import platform
 import tempfile
 from collections.abc import Mapping
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -88,18 +86,6 @@ async def _files(client: AsyncClient, job_id: str) -> dict[str, str]:
             await client.download_file(job_id, file["path"], target)
             found[file["path"]] = await asyncio.to_thread(target.read_text)
     return found
-
-
-def machine() -> str:
-    """What decides, beside the program, in which bits a training ends."""
-    lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text().splitlines())
-    facts = {name.strip(): value.strip() for name, _, value in lines}
-    model = facts.get("model name", platform.machine())
-    if not any(
-        map(str.isdigit, model)
-    ):  # clouds say "AMD EPYC" of generations that round differently
-        model += f", family {facts.get('cpu family')}, model {facts.get('model')}"
-    return f"torch {version('torch')} on {model}"
 
 
 def forgotten(before: Any, now: Any, where: str = "") -> list[str]:

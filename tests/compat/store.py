@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.compat.memory import DATA, TEAM, machine, of_datasets, of_team, remembered
+from tests.compat.memory import DATA, TEAM, of_datasets, of_team, remembered
 from tests.compat.versions import NotInClone, package_at
 from tests.integration.jobs import until_checkpoint, until_status, until_step
 from tests.runtime.datasets.samples import FORMATS, write_dataset
@@ -52,13 +52,26 @@ class Known(Struct, frozen=True):
     unfinished: dict[str, str]
     """Name → id of the others: one trained, one was queued."""
     results: dict[str, dict[str, Any]]
-    """What came of these after the same nodes had been started again."""
-    machine: str
-    """On which they ran; elsewhere the same training may end in other bits."""
+    """What came of these after the same nodes had been started again. On another processor the bits differ."""
     team: dict[str, Any] = {}
     """As of ``memory.of_team``; empty for versions without accounts."""
     datasets: dict[str, Any] = {}
     """As of ``memory.of_datasets``; empty for versions without them."""
+
+
+def archives() -> list[Path]:
+    """All of them, in the order in which they were made."""
+
+    def made_at(path: Path) -> float:
+        with tarfile.open(path) as tar:
+            return next(iter(tar)).mtime
+
+    return sorted(ARCHIVES.glob("*.tar.xz"), key=made_at)
+
+
+def commit_of(archive: Path) -> str:
+    """Whose nodes stored it."""
+    return archive.name.partition(".")[0]
 
 
 def open_archive(path: Path, folder: Path) -> Known:
@@ -190,7 +203,7 @@ async def _agreed(cluster: LocalCluster, jobs: Mapping[str, str]) -> dict[str, A
     return answers[0]
 
 
-async def _results(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+async def results_of(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, dict[str, Any]]:
     """What comes of unfinished jobs."""
     ended = {name: await client.wait(job_id, WAIT_S) for name, job_id in jobs.items()}
     if not ended["running"]["restarts"]:
@@ -220,8 +233,8 @@ async def make(commit: str, target: Path) -> None:
                 for node in cluster.nodes.values():
                     node.start()
                 await cluster.wait_ready()
-                results = await _results(client, unfinished)
-                known = Known(ended, before, unfinished, results, machine(), team, datasets)
+                results = await results_of(client, unfinished)
+                known = Known(ended, before, unfinished, results, team, datasets)
                 _add(tar, KNOWN, known)
         fresh.replace(target)
 

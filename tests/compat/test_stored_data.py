@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from distroml.client import AsyncClient
 from distroml.consensus.snapshot import decode_file
 from distroml.consensus.state import decode_state, encode_state
 from distroml.datasets import Parsing
@@ -15,74 +16,83 @@ from distroml.local_cluster import LocalCluster
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.compat import dying_node
-from tests.compat.memory import DATA, forgotten, machine, of_datasets, of_team, remembered
-from tests.compat.store import ARCHIVES, SLOTS, Known, open_archive
+from tests.compat.memory import DATA, forgotten, of_datasets, of_team, remembered
+from tests.compat.references import state_digests
+from tests.compat.store import SLOTS, Known, archives, commit_of, open_archive
 from tests.consensus.live import until
 from tests.warm.client import warm
 
 pytestmark = pytest.mark.integration
 
 WAIT_S = 90.0
+ARCHIVES = archives()
+EXACT = ("sample_digest", "step", "epoch", "checkpoint_step")
+"""Of a result, on every processor."""
 
 
-@pytest.fixture(params=sorted(ARCHIVES.glob("*.tar.xz")), ids=lambda path: path.name[:7])
-def archive(request: pytest.FixtureRequest) -> Path:
-    path: Path = request.param
-    return path
+@pytest.fixture(scope="module")
+def opened(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Known]:
+    """Each archive by its folder, for tests that only read."""
+    folders = {archive: tmp_path_factory.mktemp(commit_of(archive)) for archive in ARCHIVES}
+    return {folder: open_archive(archive, folder) for archive, folder in folders.items()}
 
 
+@pytest.mark.parametrize(
+    ("archive", "interrupted"),
+    [
+        pytest.param(ARCHIVES[-1], False, id="newest"),
+        *(pytest.param(one, True, id=commit_of(one), marks=pytest.mark.slow) for one in ARCHIVES),
+    ],
+)
 async def test_all_that_was_stored_is_there_and_what_ran_goes_on(
-    archive: Path, tmp_path: Path
+    archive: Path, interrupted: bool, tmp_path: Path
 ) -> None:
+    """Node b opens its data undisturbed; node a may have died at each step of that before."""
     known = open_archive(archive, tmp_path)
-    exact = ["sample_digest", "step", "epoch", "checkpoint_step"]
-    if known.machine == machine():
-        exact.append("state_digest")
+    if interrupted:
+        await _die_at_each_step_of_opening("a", tmp_path)
     cluster = LocalCluster(tmp_path, auth=bool(known.team), **warm(slots=SLOTS))
+    digests = {}
     async with cluster, cluster.client() as client:
-        if known.team:
-            assert forgotten(known.team, await of_team(client)) == []
-        if known.datasets:
-            assert forgotten(known.datasets, await of_datasets(client, tmp_path)) == []
-        stored, found = _stored(known), await remembered(client, known.ended)
-        assert forgotten(stored, found) == []
-        for name, one in stored.items():  # people compare these as a whole
-            assert found[name]["job"]["result"] == one["job"]["result"]
-            assert found[name]["metrics"] == one["metrics"]
+        for node in ("a", "b") if interrupted else ("b",):
+            async with cluster.client(node) as of_node:
+                await _check_memory(of_node, known, tmp_path)
         for name, job_id in known.unfinished.items():
             job = await client.wait(job_id, WAIT_S)
             result, before = job["result"], known.results[name]
             assert result, job["reason"]
-            assert {field: result[field] for field in exact} == {f: before[f] for f in exact}
+            assert {field: result[field] for field in EXACT} == {f: before[f] for f in EXACT}
             assert result["metrics"] == pytest.approx(before["metrics"], rel=1e-3)
+            digests[name] = result["state_digest"]
+    assert digests == await state_digests(archive)
 
 
 def test_the_same_files_have_the_same_digest_and_so_the_same_order(
-    archive: Path, tmp_path: Path
+    opened: dict[Path, Known],
 ) -> None:
     """A loop that indexes a path by itself does so anew when it is resumed."""
-    if not (datasets := open_archive(archive, tmp_path).datasets):
-        pytest.skip("its version had no datasets")
-    for kind, stored in datasets.items():
-        index = build_index(LocalStore(tmp_path / DATA / kind), Parsing(chunk_bytes=256))
-        assert index.digest == stored["digest"], kind
+    stored = {
+        folder / DATA / kind: dataset["digest"]
+        for folder, known in opened.items()
+        for kind, dataset in known.datasets.items()
+    }
+    assert stored
+    parsing = Parsing(chunk_bytes=256)
+    assert {place: build_index(LocalStore(place), parsing).digest for place in stored} == stored
 
 
-def test_nothing_in_a_snapshot_is_passed_over(archive: Path, tmp_path: Path) -> None:
+def test_nothing_in_a_snapshot_is_passed_over(opened: dict[Path, Known]) -> None:
     """The API does not tell all of the state; what is read and written again has the same bytes."""
-    open_archive(archive, tmp_path)
-    files = list(tmp_path.glob("*/raft/*.snap"))
-    assert len(files) == len(SLOTS)
-    for file in files:
-        blob = decode_file(file.read_bytes(), str(file)).blob
-        assert encode_state(decode_state(blob)) == blob
+    for folder in opened:
+        files = list(folder.glob("*/raft/*.snap"))
+        assert len(files) == len(SLOTS), folder
+        for file in files:
+            blob = decode_file(file.read_bytes(), str(file)).blob
+            assert encode_state(decode_state(blob)) == blob, file
 
 
-async def test_an_opening_that_is_interrupted_anywhere_loses_nothing(
-    archive: Path, tmp_path: Path
-) -> None:
-    known = open_archive(archive, tmp_path)
-    dying = LocalCluster(tmp_path, slots=0, module=dying_node.__name__).nodes["a"]
+async def _die_at_each_step_of_opening(node: str, folder: Path) -> None:
+    dying = LocalCluster(folder, slots=0, module=dying_node.__name__).nodes[node]
     dying.start()
     try:
         await until(lambda: not dying.running, "a node has died at each step", WAIT_S)
@@ -90,11 +100,18 @@ async def test_an_opening_that_is_interrupted_anywhere_loses_nothing(
         dying.kill()
     assert dying.exit_code == 0, dying.log_tail()
     assert int(dying.log_tail(1)) > 5
-    async with (
-        LocalCluster(tmp_path, slots=0, auth=bool(known.team)) as cluster,
-        cluster.client("a") as client,
-    ):
-        assert forgotten(_stored(known), await remembered(client, known.ended)) == []
+
+
+async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None:
+    if known.team:
+        assert forgotten(known.team, await of_team(client)) == []
+    if known.datasets:
+        assert forgotten(known.datasets, await of_datasets(client, folder)) == []
+    stored, found = _stored(known), await remembered(client, known.ended)
+    assert forgotten(stored, found) == []
+    for name, one in stored.items():  # people compare these as a whole
+        assert found[name]["job"]["result"] == one["job"]["result"]
+        assert found[name]["metrics"] == one["metrics"]
 
 
 def _stored(known: Known) -> dict[str, Any]:
