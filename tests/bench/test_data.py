@@ -80,6 +80,7 @@ async def test_a_lost_host_moves_only_what_it_had(bench: Bench[Scale]) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.slow
 async def test_each_hosts_bytes_are_counted_by_epoch(
     bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
 ) -> None:

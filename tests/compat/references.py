@@ -20,7 +20,8 @@ import msgspec
 
 from distroml.local_cluster import LocalCluster
 from tests.compat.store import SLOTS, commit_of, open_archive, results_of
-from tests.compat.versions import need_package, warm_at
+from tests.compat.versions import need_package
+from tests.warm.client import warm_earlier
 
 Digests = dict[str, str]
 """By the name of the job."""
@@ -66,7 +67,7 @@ async def kept(file: Path, compute: Callable[[], Awaitable[Digests]]) -> Digests
 
 
 async def _resume(archive: Path) -> Digests:
-    options = warm_at(need_package(commit_of(archive)))
+    options = warm_earlier(need_package(commit_of(archive)).environ)
     with tempfile.TemporaryDirectory(prefix="dml-") as place:
         known = open_archive(archive, Path(place))
         cluster = LocalCluster(Path(place), slots=SLOTS, auth=bool(known.team), **options)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.compat import references
-from tests.compat.versions import FIRST, last_at_level, need_package, warm_at
-from tests.warm.client import ADDRESS, TIMEOUT_S, fork
+from tests.compat.versions import FIRST, last_at_level, need_package
+from tests.warm.client import ADDRESS, TIMEOUT_S, fork, warm_earlier
 
 
 async def test_a_result_is_computed_once_unless_its_file_is_damaged(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ def test_what_is_forked_for_an_earlier_commit_has_its_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = need_package(FIRST)
-    environ = warm_at(package)["environ"]
+    environ = warm_earlier(package.environ)["environ"]
     environ["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
     monkeypatch.setenv(ADDRESS, environ[ADDRESS])
     program = "import distroml\ndef main(): print(distroml.__file__, flush=True)"

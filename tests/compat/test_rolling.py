@@ -29,11 +29,10 @@ from tests.compat.versions import (
     Package,
     last_at_level,
     need_package,
-    warm_at,
 )
 from tests.integration.jobs import until_checkpoint
 from tests.soak.play import Bits, outcome
-from tests.warm.client import warm
+from tests.warm.client import warm, warm_earlier
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
@@ -89,7 +88,7 @@ async def stage(request: pytest.FixtureRequest) -> AsyncIterator[Stage]:
         # As for users, a node that comes back has no workers until it has imported torch.
         old, new = {"module": NODE_MODULE, "environ": package.environ}, {"environ": {}}
     else:
-        old, new = warm_at(package), warm()
+        old, new = warm_earlier(package.environ), warm()
     with tempfile.TemporaryDirectory(prefix="dml-") as place:
         slow = Path(place) / "slow"
         earlier, today = _environ(old["environ"], slow), _environ(new["environ"], slow)

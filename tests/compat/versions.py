@@ -7,7 +7,6 @@ about it (``distroml.local_cluster``, the client) is today's.
 from __future__ import annotations
 
 import atexit
-import compileall
 import functools
 import importlib.util
 import io
@@ -19,13 +18,10 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import pysyncobj
 import pytest
 from msgspec import Struct
-
-from tests.warm.client import warm_earlier
 
 ROOT = Path(__file__).parents[2]
 FIRST = "2bc8b45"
@@ -138,12 +134,6 @@ def importable(commit: str) -> str:
         given = os.environ.get("PYTHONPATH")
         os.environ["PYTHONPATH"] = os.pathsep.join([*([given] if given else []), str(beside)])
     return names["distroml"]
-
-
-def warm_at(package: Package) -> dict[str, Any]:
-    """Arguments of a ``LocalCluster`` of that commit's nodes; one import of torch serves those of all commits."""
-    compileall.compile_dir(package.path, quiet=1)  # or all nodes compile it, at the same time
-    return warm_earlier(package.environ)
 
 
 def need_package(commit: str) -> Package:

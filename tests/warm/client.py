@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import compileall
 import contextlib
 import functools
 import itertools
@@ -92,7 +93,9 @@ def warm(
 
 def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
     """The same for nodes of the commit to whose package ``environ`` leads. Only their forkservers are forked."""
-    paths = os.pathsep.join([*python_path(environ), str(ROOT)])
+    (package,) = python_path(environ)
+    compileall.compile_dir(package, quiet=1)  # or all nodes compile it, at the same time
+    paths = os.pathsep.join([package, str(ROOT)])
     added = {ADDRESS: _start(TORCH), NODE_MODULE: "distroml.node", "PYTHONPATH": paths}
     return {"module": _WARM_NODE, "environ": {**environ, **added}}
 
