@@ -40,7 +40,10 @@ demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and
 test: check $(FRAMEWORKS_STAMP) network-tools chromium ## checks, all tests in process, and one real case of each matrix
 	@$(PYTEST) --tier=quick
 
-test-all: test test-slow test-deploy test-chaos ## everything, each test once
+# The deploy tests mostly wait, so the slow ones run beside them. Chaos judges times, and has the machine to itself.
+test-all: test etcd ## everything, each test once
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy
+	@$(MAKE) --no-print-directory test-chaos
 
 test-slow: $(FRAMEWORKS_STAMP) network-tools chromium etcd ## the other cases with real processes, mutants and benchmarks
 	@$(PYTEST) --tier=slow

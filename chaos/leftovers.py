@@ -86,7 +86,9 @@ def _momentary(data_dir: Path) -> list[Path]:
 
 
 def _shared_memory() -> set[Path]:
-    return set(_SHARED_MEMORY.iterdir()) if _SHARED_MEMORY.is_dir() else set()
+    """Without the directories of nodes that isolate projects, which those of a run never do."""
+    of_others = {path for path in _SHARED_MEMORY.glob("distroml-*") if path.is_dir()}
+    return set(_SHARED_MEMORY.glob("*")) - of_others
 
 
 def _ours(paths: set[Path]) -> set[Path]:

@@ -23,6 +23,7 @@ from chaos.processes import (
     owner_lives,
     start_time,
 )
+from distroml.runtime.isolation.sandboxes import host_wide_name
 
 TIMEOUT_S = 10.0
 Spawn = Callable[[str], subprocess.Popen[bytes]]
@@ -129,3 +130,16 @@ def test_what_is_left_is_told(spawn: Spawn, tmp_path: Path) -> None:
 
     assert sorted(one.kind for one in found) == ["file", "port", "process"]
     assert any(one.what == address for one in found)
+
+
+def test_the_shared_memory_of_an_isolating_node_beside_the_run_is_not_its_leftover(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leftovers, "_SHARED_MEMORY", tmp_path)
+    known = leftovers.before()
+    (tmp_path / host_wide_name("another", tmp_path)).mkdir()
+    (tmp_path / "segment").touch()
+
+    found = leftovers.look(own_mark(), 1.0, known, [], [])
+
+    assert [one.what for one in found] == [str(tmp_path / "segment")]
