@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shutil
@@ -10,12 +11,14 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
+from tests.suite.references import Digests, file_for, kept
 
 CODE = Path(__file__).with_name("code")
 RANKS = 2
@@ -54,11 +57,20 @@ def torchrun(directory: Path, *command: str) -> str:
             process.terminate()  # after SIGKILL its ranks would live on
 
 
-def weights_under_torchrun(script: str, directory: Path) -> str:
-    output = torchrun(shutil.copytree(CODE, directory), script)
-    weights = {report.weights for report in reports_in(output)}
-    assert len(weights) == 1, output
-    return weights.pop()
+async def weights_under_torchrun(script: str, directory: Path) -> str:
+    async def compute() -> Digests:
+        output = await asyncio.to_thread(torchrun, shutil.copytree(CODE, directory), script)
+        weights = {report.weights for report in reports_in(output)}
+        assert len(weights) == 1, output
+        return {script: weights.pop()}
+
+    return (await kept(file_for(script, *_inputs()), compute))[script]
+
+
+def _inputs() -> list[str]:
+    """The scripts, how they are started, and the versions of all packages."""
+    sources = [file.read_text() for file in (Path(__file__), *sorted(CODE.glob("*.py")))]
+    return sources + sorted({f"{one.name} {one.version}" for one in metadata.distributions()})
 
 
 @dataclass

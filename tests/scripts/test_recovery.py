@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib.util
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -61,7 +60,5 @@ async def test_standby_processes_go_on_from_the_last_save_to_the_weights_of_torc
         assert {report.pid for report in reports} == standby, output
         assert {report.steps for report in reports} == {STEPS - SAVED_AT}, output
         await run.until_loss_at(case.last_logged)
-    undisturbed = await asyncio.to_thread(
-        weights_under_torchrun, case.script, tmp_path / "torchrun"
-    )
+    undisturbed = await weights_under_torchrun(case.script, tmp_path / "torchrun")
     assert {report.weights for report in reports} == {undisturbed}

@@ -1,1 +1,2 @@
-"""How the suite is run: which tests are in which tier (`tiers`), and which may be skipped in the build (`skips`)."""
+"""How the suite is run: which tests are in which tier (`tiers`), which may be skipped in the build (`skips`), and which results
+are kept from one run to the next (`references`)."""

@@ -121,6 +121,7 @@ class Adapter(Regression):
 """
 
 
+@pytest.mark.slow
 def test_a_rank_that_imports_an_edited_file_is_noticed(agent: AgentStub, tmp_path: Path) -> None:
     """As after a failure: the survivor goes on with what it imported, the new process with what is there now."""
     (tmp_path / "edited.py").write_text(EDITED)

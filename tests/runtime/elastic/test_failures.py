@@ -37,6 +37,7 @@ def test_a_kill_anywhere_in_a_step_costs_no_step_and_no_survivor(
     assert job.started == 3 + len(traps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rank", "place"), [(2, "open"), (0, "broadcast"), (0, "all_to_all"), (1, "all_to_all")]
 )
@@ -60,6 +61,7 @@ def test_a_rank_that_missed_a_commit_takes_the_step_from_the_others(
     assert (job.resumed[-1], job.started) == ((1, "rank 1"), 3)
 
 
+@pytest.mark.slow
 def test_without_survivors_the_last_whole_file_counts(
     start: Start, undisturbed: Undisturbed
 ) -> None:
@@ -96,6 +98,7 @@ def test_survivors_take_other_ranks(start: Start, undisturbed: Undisturbed) -> N
     assert job.started == 4
 
 
+@pytest.mark.slow
 def test_a_script_with_its_rank_in_a_variable_restarts_only_to_become_another(
     start: Start, undisturbed: Undisturbed
 ) -> None:
@@ -110,6 +113,7 @@ def test_a_script_with_its_rank_in_a_variable_restarts_only_to_become_another(
     assert (job.resumed[-1], job.started) == ((4, SAVED), 5)
 
 
+@pytest.mark.slow
 def test_the_world_shrinks_and_grows(start: Start) -> None:
     job = start(3, "everything")
     job.trap(0, "backward 1")

@@ -18,6 +18,8 @@ from distroml.runtime.elastic.snapshot import step_in
 from tests.runtime.elastic.conftest import Start, Undisturbed
 from tests.runtime.elastic.ranks import Ranks
 
+pytestmark = pytest.mark.slow
+
 ZERO = json.dumps({"strategy": "zero"})
 POWERSGD = json.dumps({"compression": "powersgd"})
 
@@ -65,6 +67,7 @@ def test_a_rank_in_doubt_hands_both_versions_to_its_next_process(
     assert (resumed_steps(job), job.started) == ([0, 1], 6)
 
 
+@pytest.mark.quick
 def test_a_piece_without_a_holder_comes_from_the_start_or_the_file(
     start: Start, undisturbed: Undisturbed
 ) -> None:

@@ -146,6 +146,7 @@ def test_an_agent_that_comes_back_is_greeted_anew(agent: AgentStub) -> None:
     finished([worker])
 
 
+@pytest.mark.slow
 def test_an_agent_that_does_not_read_does_not_slow_training(agent: AgentStub) -> None:
     """Far more metrics than socket and queue hold; the oldest are dropped, the outcome is not."""
     spec = user_spec("Regression", 1, steps=8_000, checkpointing={"enabled": False})
@@ -210,6 +211,7 @@ def test_the_forkserver_has_one_thread_or_else_no_fork_would_be_safe(agent: Agen
     assert only.name == str(agent.process.pid) == str(agent.ready_pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["hang up", "kill"])
 def test_no_worker_outlives_its_forkserver(
     how: str, tmp_path_factory: pytest.TempPathFactory

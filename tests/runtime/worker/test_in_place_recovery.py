@@ -19,6 +19,8 @@ from tests.runtime.worker.stub_adapters import SLOW_FROM_STEP
 from tests.runtime.worker.test_failures import FIRST
 from tests.runtime.worker.test_training import finished, spec_of, user_spec
 
+pytestmark = pytest.mark.slow
+
 MODELS: dict[str, dict[str, Any]] = {
     "mlp": {"model": "mlp", "model_options": {"hidden": 32}},
     "cnn": {"model": "cnn", "model_options": {"channels": 4, "dropout": 0.2}},
@@ -172,6 +174,7 @@ def _do_something(run: Run, rng: random.Random) -> None:
         run.lose(*victims, replace=rng.random() < 0.6)
 
 
+@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("model", MODELS)
 def test_killed_ranks_are_replaced_and_nothing_changes(
     agent: AgentStub, undisturbed: Any, model: str
@@ -263,6 +266,7 @@ def test_a_smaller_world_from_the_start(agent: AgentStub, undisturbed: Any) -> N
     same(run.outcome(), undisturbed["cnn"][0])
 
 
+@pytest.mark.quick
 def test_a_planned_change_costs_no_step(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp"), world_size=2)
     run.train_to(10)
@@ -283,6 +287,7 @@ def test_only_the_source_packs_its_state(agent: AgentStub) -> None:
     assert packed[0] == "packs step 0"
 
 
+@pytest.mark.quick
 def test_a_stopped_rank_does_not_hold_the_others(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp"))
     run.train_to(10)
@@ -320,6 +325,7 @@ def test_a_generation_that_fails_while_it_forms(agent: AgentStub, undisturbed: A
     same(run.outcome(), undisturbed["mlp"][0])
 
 
+@pytest.mark.quick
 def test_a_spare_is_prepared_and_waits(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp"))
     spare = agent.spawn(agent.plan(run.spec, run.run_id))
@@ -345,6 +351,7 @@ def test_who_came_last_can_tell_of_the_whole_run(agent: AgentStub, undisturbed: 
     assert series([newcomer]) == undisturbed["mlp"][1]
 
 
+@pytest.mark.quick
 def test_without_survivors_the_checkpoint_is_read(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp", every_n_steps=10))
     run.train_to(10)

@@ -35,6 +35,7 @@ def calm_and_hit(agent: AgentStub, spec: JobSpec, at_step: int) -> tuple[Run, Ru
     return calm, hit
 
 
+@pytest.mark.quick("Augmented")
 @pytest.mark.parametrize("name", ["Augmented", "KeepsGenerators", "LoadsAtRandom"])
 def test_a_lost_worker_changes_no_random_sample(agent: AgentStub, name: str) -> None:
     spec = data_spec(name, hyperparameters={"batch_size": 8, "epochs": 5, "lr": 0.01})
@@ -43,6 +44,7 @@ def test_a_lost_worker_changes_no_random_sample(agent: AgentStub, name: str) -> 
     assert hit.outcome().metrics == calm.outcome().metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Augmented", "KeepsGenerators", "LoadsAtRandom"])
 def test_a_resume_draws_what_the_undisturbed_run_drew(agent: AgentStub, name: str) -> None:
     spec = data_spec(name, 3, checkpointing={"every_n_steps": 5})

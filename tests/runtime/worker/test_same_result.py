@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 from typing import Any
 
@@ -82,13 +83,19 @@ def outcome_of(workers: list[StubWorker]) -> WorkerOutcome:
     return outcome
 
 
+@functools.cache
+def undisturbed(agent: AgentStub, kind: str, workers: int) -> list[StubWorker]:
+    agent.env = {}
+    return agent.run(spec_of(kind, workers))
+
+
+@pytest.mark.quick("Plain")
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_worker_and_several_learn_what_a_plain_loop_does(agent: AgentStub, kind: str) -> None:
-    agent.env = {}
     tolerance = getattr(trained_kinds, kind).tolerance
     for count in (1, 2):
         expected = plain_loop(kind, count)
-        workers = agent.run(spec_of(kind, count))
+        workers = undisturbed(agent, kind, count)
         outcome_of(workers)
         found = weights(agent, workers)
         for name, value in expected.items():
@@ -102,20 +109,17 @@ def test_one_worker_and_several_learn_what_a_plain_loop_does(agent: AgentStub, k
                 )
 
 
-@pytest.fixture
-def fate(agent: AgentStub, tmp_path: Path) -> Path:
-    agent.env = {"FATE": str(tmp_path)}
-    return tmp_path
-
-
+@pytest.mark.quick("Plain")
 @pytest.mark.parametrize("kind", KINDS)
-def test_neither_a_kill_nor_a_resume_changes_a_bit(agent: AgentStub, fate: Path, kind: str) -> None:
-    spec = spec_of(kind, 2)
-    undisturbed = outcome_of(agent.run(spec))
+def test_neither_a_kill_nor_a_resume_changes_a_bit(
+    agent: AgentStub, tmp_path: Path, kind: str
+) -> None:
+    expected = outcome_of(undisturbed(agent, kind, 2))
+    agent.env = {"FATE": str(tmp_path)}
     for scene in (killed, resumed):
-        outcome = outcome_of(scene(agent, spec, fate))
-        assert outcome.state_digest == undisturbed.state_digest, scene.__name__
-        assert outcome.metrics == undisturbed.metrics, scene.__name__
+        outcome = outcome_of(scene(agent, spec_of(kind, 2), tmp_path))
+        assert outcome.state_digest == expected.state_digest, scene.__name__
+        assert outcome.metrics == expected.metrics, scene.__name__
 
 
 def killed(agent: AgentStub, spec: JobSpec, fate: Path) -> list[StubWorker]:

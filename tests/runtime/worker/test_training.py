@@ -146,6 +146,7 @@ RESUMED = {
 }
 
 
+@pytest.mark.quick("mlp-3")
 @pytest.mark.parametrize("world_size", [1, 3])
 @pytest.mark.parametrize("make", RESUMED.values(), ids=list(RESUMED))
 def test_a_resumed_run_ends_in_the_same_bits(agent: AgentStub, make: Any, world_size: int) -> None:
@@ -175,6 +176,7 @@ def resume_from(
     assert len(set(shards)) == len(shards)
 
 
+@pytest.mark.slow
 def test_a_killed_run_resumes_from_its_last_commit(agent: AgentStub) -> None:
     spec = spec_of(3, hyperparameters={"batch_size": 16, "epochs": 8, "lr": 0.01})
     whole = finished(agent.run(spec))
@@ -199,6 +201,7 @@ def test_fast_reduction_trains_too(agent: AgentStub) -> None:
     assert loss[22] < loss[1]
 
 
+@pytest.mark.slow
 def test_world_sizes_agree_up_to_rounding(agent: AgentStub) -> None:
     """170 samples in batches of 16 leave a last batch of 10; 4 ranks hold 3, 3, 2, 2 of it."""
     losses = [finished(agent.run(spec_of(w)))[0].series("loss") for w in (1, 2, 4)]

@@ -31,6 +31,7 @@ def epochs_of(worker: StubWorker) -> list[int]:
     return [record.epoch for record in worker.metrics if "loss" in record.values]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("samples", [34, 33, 9])
 def test_batch_norm_gets_over_a_small_last_batch_on_any_number_of_workers(
     agent: AgentStub, samples: int
@@ -81,6 +82,7 @@ def test_a_stream_that_differs_between_ranks_ends_the_job(agent: AgentStub) -> N
     assert "the same samples in the same order" in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Streams", "Generates", "LoadsStreams"])
 def test_a_lost_worker_changes_nothing_where_epochs_end_with_the_data(
     agent: AgentStub, name: str

@@ -118,6 +118,7 @@ def test_fewer_bytes_win_unless_they_are_clearly_slower(time_s: float, is_chosen
     assert choose(Cost(1.0, 200), Cost(time_s, 100))[0] is is_chosen
 
 
+@pytest.mark.slow
 def test_a_job_on_two_hosts_loses_ranks_and_ends_as_on_one(agent: AgentStub) -> None:
     model = {"hidden": 400, "layers": 4}
     spec = job(steps=26, model="mlp", model_options=model, checkpointing={"enabled": False})

@@ -92,6 +92,7 @@ def test_a_subgroup_of_an_earlier_generation_is_an_error_and_no_lost_rank() -> N
         kept.all_gather_tensor(ONES)
 
 
+@pytest.mark.slow
 def test_ranks_that_wait_for_a_killed_one_go_on_with_the_same_bits(agent: AgentStub) -> None:
     spec = job(workers=4, entrypoint=ENTRYPOINT)
     played = play(agent, spec, Kill(1, step=3), Kill(0, step=6, exchange=1))

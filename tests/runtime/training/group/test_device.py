@@ -58,6 +58,7 @@ def claimed(directory: Path) -> tuple[subprocess.Popen[str], int]:
     return process, int(process.stdout.readline())
 
 
+@pytest.mark.slow
 def test_each_process_has_a_gpu_of_its_own_until_it_dies(tmp_path: Path) -> None:
     directory = tmp_path / "gpus"
     first, first_has = claimed(directory)

@@ -57,6 +57,7 @@ def output_of(command: list[str], environ: dict[str, str]) -> str:
     return subprocess.check_output(command, env=os.environ | environ, text=True, timeout=TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_all_calls_work_with_the_variables_of_torchrun() -> None:
     store = c10d.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     told = TORCHRUN | {

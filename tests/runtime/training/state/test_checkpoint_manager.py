@@ -85,6 +85,7 @@ print(again.steps(), float(again.restore()["weight"].sum()))
 """
 
 
+@pytest.mark.slow
 def test_a_script_keeps_its_checkpoints_in_s3() -> None:
     with object_server() as server:
         done = subprocess.run(
