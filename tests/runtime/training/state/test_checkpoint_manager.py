@@ -284,6 +284,7 @@ def run(directory: Path, world_size: int, steps: int, meet: str) -> list[list[st
     return said
 
 
+@pytest.mark.slow
 def test_a_script_goes_on_where_it_was_with_any_number_of_ranks(tmp_path: Path) -> None:
     for name in ("whole", "parts"):
         (tmp_path / name).mkdir()
