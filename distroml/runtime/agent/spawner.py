@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from distroml.host import open_files
+from distroml.host import huge_pages, open_files
 from distroml.levels import FIRST, NEWEST, as_of, beyond, sparing
 from distroml.model.traces import TRACEPARENT
 from distroml.runtime.agent.other_versions import end_other_versions
@@ -71,6 +71,7 @@ WorkerId = tuple[str, int]
 _DEFAULTS = {
     "OMP_NUM_THREADS": "1",
     "PYTHONHASHSEED": "0",  # or a set of labels iterates differently on each node
+    "GLIBC_TUNABLES": huge_pages.MALLOC_TUNABLES,
 }
 
 

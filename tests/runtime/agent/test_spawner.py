@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from distroml import levels
 from distroml.runtime.agent.spawner import environment
+from distroml.runtime.script import contract
 from distroml.spec import JobSpec
 from tests.runtime.agent import test_readoption as readoption
 from tests.runtime.agent.test_readoption import Ears, lives, plan, two_workers
@@ -22,6 +23,14 @@ from tests.runtime.agent.test_readoption import Ears, lives, plan, two_workers
 def test_sets_have_one_order_on_all_nodes(inherited: dict[str, str], seed: str) -> None:
     made = environment({"HOME": "/root"} | inherited)
     assert (made["HOME"], made["PYTHONHASHSEED"]) == ("/root", seed)
+
+
+def test_malloc_is_tuned_for_workers_but_not_for_scripts_nor_against_the_nodes_word() -> None:
+    made = environment({})
+    assert "glibc.malloc.hugetlb=1" in made["GLIBC_TUNABLES"]
+    assert "GLIBC_TUNABLES" not in contract.inherited(made, "python")
+    own = environment({"GLIBC_TUNABLES": ""})
+    assert own["GLIBC_TUNABLES"] == contract.inherited(own, "python")["GLIBC_TUNABLES"] == ""
 
 
 def test_the_nodes_token_reaches_no_worker() -> None:

@@ -15,6 +15,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
+from distroml.host import huge_pages
 from distroml.runtime.training.group.process_group import RankGroup
 
 NAME = "distroml-gradients"
@@ -40,11 +41,14 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
         pieces = [_open(row.tolist(), size_bytes) for row in group.all_gather(told)]
         found = [piece for piece in pieces if piece is not None]
         # The descriptor stays open until all have looked.
-        everywhere = group.all_gather(torch.tensor([len(found) == len(pieces)]))
+        is_shared = bool(group.all_gather(torch.tensor([len(found) == len(pieces)])).all())
+        if is_shared and descriptor is not None:
+            huge_pages.collapse_file(descriptor)
+            huge_pages.populate(found[group.rank].data_ptr(), size_bytes)
     finally:
         if descriptor is not None:
             os.close(descriptor)
-    group.traffic.shares_memory = is_shared = bool(everywhere.all())
+    group.traffic.shares_memory = is_shared
     return found if is_shared else None
 
 
