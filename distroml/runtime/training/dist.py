@@ -158,6 +158,7 @@ class Dist(Exchanges):
         if not self._is_attached:
             return
         self._is_attached = False
+        self._current = None  # a broken step refers to the loop: a cycle that has all buckets
         self._watch.close()
         self._gradients.close()
         if self._sync is not None:

@@ -53,3 +53,4 @@ class Lane:
             with self._done:
                 self._open -= 1
                 self._done.notify_all()
+        self.failure = None  # its traceback and this object would keep each other, and all buckets
