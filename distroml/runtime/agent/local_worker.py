@@ -237,7 +237,7 @@ class LocalWorker:
         if fact.phase is WorkerPhase.PARKED:
             return False  # only a heartbeat that repeats its last position
         self.fact = worker_facts.progressed(fact, message)
-        return message.phase is not fact.phase or message.marks is not None
+        return worker_facts.is_urgent(fact, message)
 
     def _on_parked(self, message: control.Parked) -> bool:
         fact = self.fact

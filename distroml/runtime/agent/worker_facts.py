@@ -81,6 +81,19 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
     )
 
 
+def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
+    """Whether other nodes should hear of this before the next regular report.
+
+    Nobody waits for what a rank does between meeting the others and its first step, and each report takes CPU time from that
+    step on all nodes. A script may never be seen to make one.
+    """
+    marks = message.marks
+    is_beginning = message.phase in (WorkerPhase.RESTORING, WorkerPhase.TRAINING)
+    if is_beginning and marks and marks.stepped_at is None and message.program_pid is None:
+        return False
+    return message.phase is not fact.phase or marks is not None
+
+
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
     """With one more rendezvous key; raises ``Misbehaved`` if they take too much room."""
     keys = {**fact.rendezvous, key: value}

@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from os import _exit  # the user's code may replace os._exit
 from typing import NoReturn
 
-from distroml.reports import Marks
+from distroml.reports import Marks, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.data_waits import DataWaits
 from distroml.runtime.control.error_text import printed
@@ -118,6 +118,8 @@ class ControlLink:
         self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
         self._sent: deque[MetricRecord] = deque(maxlen=MAX_REPEATED_METRICS)
         """The newest of the present generation that an agent was sent."""
+        self._retold: Sequence[MetricRecord] = ()
+        """Held back until the generation has something to show; see ``retell``."""
         self._position: Position | None = None
         """Progress of the step loop that is not yet queued."""
         self._last: Position | None = None
@@ -144,6 +146,8 @@ class ControlLink:
         with self._wake:
             if len(self._lifecycle) >= MAX_LIFECYCLE_FRAMES:
                 self._on_agent_gone(f"the agent left {MAX_LIFECYCLE_FRAMES} frames unread")
+            if not isinstance(message, Progress):
+                self._release_retold()
             self._gather_progress()
             self._lifecycle.append(message)
             if isinstance(message, _REMEMBERED):
@@ -154,6 +158,7 @@ class ControlLink:
         """Report the worker's position; sent at the next 100 ms mark. Costs a lock and an
         append."""
         with self._wake:
+            records, self._retold = (*self._retold, *records), ()
             idle = self._position is None
             self._position = position
             for record in records:
@@ -162,9 +167,19 @@ class ControlLink:
             if idle:
                 self._wake.notify()
 
+    def retell(self, records: Sequence[MetricRecord]) -> None:
+        """Report records of earlier generations, ahead of this one's first progress or of whatever else ends its beginning.
+
+        Not at once: all nodes would store and stream thousands of them while the ranks need the CPU for their first step.
+        """
+        with self._wake:
+            self._retold = records
+
     def phase(self, position: Position, marks: Marks | None = None) -> None:
         """Report a change of phase now."""
         with self._wake:
+            if position.phase is not WorkerPhase.TRAINING:
+                self._release_retold()
             self._gather_progress()  # or else it would become the last word
             if self._last is None or self._last.generation != position.generation:
                 self._told.clear()
@@ -188,6 +203,11 @@ class ControlLink:
             )
 
     # --- threads -----------------------------------------------------------------------------------------------
+
+    def _release_retold(self) -> None:
+        """The lock is held."""
+        if self._retold and self._last is not None:
+            self.progress(self._last)
 
     def _gather_progress(self) -> None:
         """Turn the pending position and metrics into frames; the lock is held."""

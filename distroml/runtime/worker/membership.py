@@ -162,7 +162,7 @@ class Membership:
         self._mark(restored_at=host_time(), resume_step=run.state.step, source=told)
         if settlement.is_source and run.records:
             # Rank 0's last records may have been lost with it; duplicates are ignored.
-            self._link.progress(self._position(WorkerPhase.RESTORING), list(run.records))
+            self._link.retell(list(run.records))
         return run
 
     # --- training and after ------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import queue
 import socket
 import tempfile
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -29,6 +29,7 @@ from distroml.runtime.control.messages import (
     FromWorker,
     Hello,
     MetricRecord,
+    Parked,
     Progress,
     Released,
     RendezvousKeys,
@@ -125,6 +126,39 @@ def test_metrics_are_batched_and_stay_in_front_of_what_follows(agent: Agent) -> 
     assert [m.step for m in progress.metrics] == [1, 2, 3, 4, 5]
     assert (progress.step, progress.total_steps) == (5, 10)
     assert agent.next() == note
+
+
+def _retells(agent: Agent) -> None:
+    agent.link.phase(Position(1, WorkerPhase.RESTORING, 2, 0))
+    agent.link.retell([record(1), record(2)])
+    agent.link.phase(training(2, 10), Marks(restored_at=5.0))
+
+
+def _steps_until(agent: Agent, is_last: Callable[[Any], bool]) -> list[int]:
+    """The steps of the records that come before the last message, or with it."""
+    steps: list[int] = []
+    while True:
+        message = agent.next()
+        steps += [one.step for one in getattr(message, "metrics", ())]
+        if is_last(message):
+            return steps
+
+
+def test_earlier_records_wait_for_the_first_step_and_come_before_its_own(agent: Agent) -> None:
+    _retells(agent)
+    assert _steps_until(agent, lambda one: one.waiting_s > 0 and one.total_steps == 10) == []
+    agent.link.progress(training(3, 10), [record(3)])
+    assert _steps_until(agent, lambda one: one.step == 3) == [1, 2, 3]
+
+
+def test_earlier_records_come_before_the_end_of_a_generation_without_a_step(agent: Agent) -> None:
+    _retells(agent)
+    parked = Parked(generation=1, step=2, at=6.0, reason="test")
+    agent.link.send(parked)
+    assert _steps_until(agent, lambda one: one == parked) == [1, 2]
+    _retells(agent)
+    agent.link.phase(Position(1, WorkerPhase.FINISHING, 2, 0))
+    assert _steps_until(agent, lambda one: one.phase is WorkerPhase.FINISHING) == [1, 2]
 
 
 def test_progress_is_sent_without_a_lifecycle_frame(agent: Agent) -> None:
