@@ -26,6 +26,7 @@ ROUNDS, QUICK_ROUNDS = 5, 1
 FILES, FILES_PER_FOLDER, FILE_BYTES = 1000, 20, 8 * 1024
 PEER = "torchrun"
 RECOVERY_AIMS = {"standby": Aim("ratio", ">=", 10), "cold": None, "elastic": Aim("ratio", ">=", 20)}
+START_AIM = Aim("ratio", ">=", 1)
 
 
 async def kill(bench: Bench[int]) -> list[Row]:
@@ -49,7 +50,8 @@ async def start(bench: Bench[int]) -> list[Row]:
     """From sending the code to nodes that run already, and from the start of torchrun."""
     taken = await _in_turns(bench, ["standby", PEER], Launch.first_step_s)
     what, peer = f"submit to first step, {WORKERS} ranks", "torchrun --standalone"
-    return [compare(what, "s", "lower", ours=taken["standby"], peer_name=peer, peer=taken[PEER])]
+    own = taken["standby"]
+    return [compare(what, "s", "lower", ours=own, peer_name=peer, peer=taken[PEER], aim=START_AIM)]
 
 
 async def resubmit(bench: Bench[int]) -> list[Row]:

@@ -21,7 +21,7 @@ from distroml.runtime.script.on_restart import restart_words
 from distroml.runtime.script.place import interface_of
 from distroml.runtime.script.processes import descendants, end_all, reap, send
 from distroml.runtime.script.programs import Launch, Program
-from distroml.runtime.script.standby import Reserve
+from distroml.runtime.script.standby import Activity, Reserve
 from distroml.runtime.script.tenancy import await_vacancy
 from distroml.spec_scripts import command_of, variables_of
 
@@ -96,9 +96,9 @@ class Keeper:
         self.program.start(join.generation, late, added)
         return self.program
 
-    def tend_standby(self, stepped_s: float | None) -> None:
+    def tend_standby(self, activity: Activity) -> None:
         if self.program is not None and self._next is not None:
-            self.reserve.tend(self.program, self._next, self.folder.code, stepped_s)
+            self.reserve.tend(self.program, self._next, self.folder.code, activity)
 
     def terminate(self) -> None:
         """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""

@@ -30,6 +30,7 @@ from distroml.runtime.script.programs import Program
 from distroml.runtime.script.progress import Saves, ScriptProgress
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.standby import Activity
 from distroml.runtime.script.status import Status
 from distroml.runtime.training.metrics import first_of
 
@@ -194,7 +195,7 @@ class Membership:
                 return Left(broken)
             if around.orders.is_to_end(self._join.generation):
                 return self._end_in_order(program, observer)
-            self._keeper.tend_standby(self.progress.stepped_s)
+            self._keeper.tend_standby(Activity(self.progress.stepped_s, observer.busy_s))
             # Only the first step is urgent.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
             around.alarm.wait(LOOK_S, urgent)

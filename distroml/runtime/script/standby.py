@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Collection
 from pathlib import Path
+from typing import NamedTuple
 
 from distroml.errors import InvalidSpec
 from distroml.reports import Standby
@@ -22,11 +23,20 @@ AFTER_STEP_S = 0.5
 rank."""
 AFTER_IMPORTS_S = 3.0
 """Or, if no steps are seen, after the script has imported nothing for this long."""
-BEFORE_MEETING_S = 15.0
-"""The same for a script that uses torch and has not met the other ranks: it is probably still starting."""
+WHILE_STARTING_S = 15.0
+"""The same for a script that is probably still on the way to its first step, and needs the CPU for that."""
 MAX_STARTS = 3
 """Limit on its starts per generation if it keeps being killed, for example for lack of memory."""
 _NOT_READY = "its standby process was not ready yet"
+
+
+class Activity(NamedTuple):
+    """What is seen of a running script, in monotonic seconds."""
+
+    stepped_s: float | None
+    """When it made its first step."""
+    busy_s: float
+    """When it last computed or read."""
 
 
 class Reserve:
@@ -48,13 +58,9 @@ class Reserve:
         return () if self._program is None else (self._program.pid,)
 
     def tend(
-        self, running: Program, launch: Launch, code: Collection[str], stepped_s: float | None
+        self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
-        """Start one when it is due, and see how it gets on.
-
-        Args:
-            stepped_s: when (monotonic) the running script made its first step.
-        """
+        """Start one when it is due, and see how it gets on."""
         if self._program is not None and self._program.launch != launch:
             self.dismiss(_NOT_READY)  # a survivor has another rank now
             self._starts = 0
@@ -66,7 +72,7 @@ class Reserve:
             self._why_none = (
                 "only a command that begins with Python, without -I, -E or -S, can stand by"
             )
-        elif _is_due(running, stepped_s):
+        elif is_due(running, activity):
             self._start(running, launch, code)
         else:
             self._why_none = _NOT_READY
@@ -138,17 +144,21 @@ def _remark(text: str) -> None:
     say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")
 
 
-def _is_due(running: Program, stepped_s: float | None) -> bool:
-    if stepped_s is not None:
-        return time.monotonic() - stepped_s >= AFTER_STEP_S
+def is_due(running: Program, activity: Activity) -> bool:
+    """Whether a standby process can start without delaying the first step of ``running``."""
+    now_s = time.monotonic()
+    if activity.stepped_s is not None:
+        return now_s - activity.stepped_s >= AFTER_STEP_S
     imports = running.file(line.IMPORTS)
     try:
         quiet_s = abs(time.time() - imports.stat().st_mtime)
         if quiet_s < AFTER_IMPORTS_S:
             return False
-        return (
-            running.has_met or quiet_s >= BEFORE_MEETING_S or b"torch" not in imports.read_bytes()
-        )
+        if quiet_s >= WHILE_STARTING_S:
+            return True
+        if running.has_met:  # it may be loading its data, or compiling
+            return now_s - activity.busy_s >= AFTER_IMPORTS_S
+        return b"torch" not in imports.read_bytes()
     except OSError:
         return False
 
