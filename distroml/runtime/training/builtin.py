@@ -124,7 +124,7 @@ def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapt
     Raises:
         InvalidSpec: the module, the class or a method of it is missing; the message names which.
     """
-    before = frozenset(sys.modules)
+    before = frozenset(sys.modules if spec.entrypoint else ())  # copies many pages after a fork
     kind: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter
     if spec.entrypoint is not None:
         kind = _user_class(spec.entrypoint, spec.code)

@@ -25,6 +25,7 @@ def preload() -> str:
     import distroml.runtime.worker.entry  # noqa: F401
     from distroml.runtime.training import torch_compat
     from distroml.runtime.training.strategies.choosing import preload_strategies
+    from distroml.runtime.worker.warming import warm_up
 
     torch_compat.import_compiler()
     preload_strategies()
@@ -32,6 +33,7 @@ def preload() -> str:
     # Workers inherit what the probe has found, and what it has imported: torch.distributed.pipelining.
     warning = torch_compat.warning()
     torch.manual_seed(0)
+    warm_up()
     disown_finalizers()
     return warning
 
