@@ -97,7 +97,7 @@ def populate(address: int, size_bytes: int) -> None:
 @cache
 def _libc() -> ctypes.CDLL:
     libc = ctypes.CDLL(None)
-    span = [ctypes.c_void_p, ctypes.c_size_t]
+    span = (ctypes.c_void_p, ctypes.c_size_t)
     libc.madvise.argtypes = [*span, ctypes.c_int]
     libc.munmap.argtypes = span
     libc.mmap.argtypes = [*span, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]

@@ -5,11 +5,7 @@ Each of these lies on the way to the next step. Raise a limit only with a figure
 
 from __future__ import annotations
 
-import asyncio
-import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
@@ -21,10 +17,10 @@ from distroml.runtime.control import messages as control
 from distroml.spec import Checkpointing
 from tests.builders import fail
 from tests.consensus.live import until
+from tests.runtime.agent import test_real_workers
 from tests.runtime.agent.test_real_workers import START_S, RealAgent
 from tests.runtime.coordinator.sim_world import World
 from tests.runtime.worker import counting_adapter
-from tests.warm import client, node
 
 RANKS = 4
 SURVIVORS = RANKS - 1
@@ -67,21 +63,7 @@ def test_log_entries() -> None:
     check(Counter(type(one.action).__name__ for one in world.decisions[before:]), MOST_LOG_ENTRIES)
 
 
-@pytest.fixture
-async def agent(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RealAgent]:
-    monkeypatch.setenv(client.ADDRESS, client.name())
-    monkeypatch.setenv("PYTHONPATH", str(Path(counting_adapter.__file__).parent))
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", node.create_subprocess_exec)
-    # not tmp_path: a Unix socket's path is limited to about 100 bytes
-    with tempfile.TemporaryDirectory(prefix="dml-") as directory:
-        agent = RealAgent(Path(directory))
-        await agent.supervisor.start(warm=True)
-        try:
-            await agent.until_ready()
-            yield agent
-        finally:
-            agent.wire.close()
-            await agent.supervisor.stop()
+agent = test_real_workers.agent
 
 
 @pytest.fixture
