@@ -68,7 +68,7 @@ def registered_in(spec: JobSpec, shelves: Shelves) -> dict[str, float]:
     """The references to registered datasets in ``dataset``, with their weights. They may name what is not there."""
     if isinstance(spec.dataset, Mix):
         return spec.dataset.mix
-    wanted = parse_reference(spec.dataset)
+    wanted = None if spec.dataset in BUILT_IN else parse_reference(spec.dataset)
     if wanted is None or (
         is_free_text(spec) and not versions_of(shelves, spec.project, wanted.name)
     ):

@@ -104,7 +104,9 @@ def _remember(
     state: ClusterState, entry: Entry, record: ProposerRecord, outcome: Outcome
 ) -> ClusterState:
     settled = max(record.settled, entry.settled)
-    outcomes = {seq: kept for seq, kept in record.outcomes.items() if seq >= settled}
+    outcomes = record.outcomes.copy()
+    if outcomes and min(outcomes) < settled:  # the entries of a burst mostly settle nothing
+        outcomes = {seq: kept for seq, kept in outcomes.items() if seq >= settled}
     outcomes[entry.sequence] = outcome
     while len(outcomes) > MAX_OUTSTANDING:
         oldest = min(outcomes)

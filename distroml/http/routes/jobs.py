@@ -65,6 +65,15 @@ _ALWAYS_SENT = {name for name in JobSpec.__struct_fields__ if levels.of_field(Jo
 """The fields that a JobSpec had before there were projects."""
 
 
+class _Project(msgspec.Struct, gc=False):
+    """Whether a specification has this field; the others are skipped."""
+
+    project: object = msgspec.UNSET
+
+
+_project_decoder = msgspec.json.Decoder(_Project)
+
+
 class DeleteQuery(Query, frozen=True, kw_only=True):
     """Parameters of a deletion."""
 
@@ -161,9 +170,10 @@ async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec
 
 def _names_project(request: web.Request, body: bytes) -> bool:
     """Earlier clients, which have no User-Agent of their own, send all fields of a JobSpec, chosen or not."""
-    fields = plain_document(body).keys()
+    if _project_decoder.decode(body).project is msgspec.UNSET:
+        return False
     is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
-    return "project" in fields and not (is_earlier_client and fields >= _ALWAYS_SENT)
+    return not (is_earlier_client and plain_document(body).keys() >= _ALWAYS_SENT)
 
 
 async def _check_trackers(call: Call, spec: JobSpec) -> None:

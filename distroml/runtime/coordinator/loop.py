@@ -23,7 +23,7 @@ from distroml.commands import AnyCommand, Entry, Outcome, RegisterNode, SetNodeS
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
-from distroml.model import GONE, WAITING, Event, JobStatus
+from distroml.model import GONE, WAITING, Event
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.coordinator.committing import Committer
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
@@ -156,9 +156,8 @@ class Coordinator:
         self._clocks = RunClocks()
         self._storage = StorageMeter()
         self._present = PresentPart()
-        self._queued = 0
         self._is_steady = False
-        """Both as of the last turn."""
+        """As of the last turn."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
         self._reasons: dict[str, str] = {}
@@ -197,7 +196,7 @@ class Coordinator:
         if not only_queues(entry, events):
             self.on_events(events)
             self.kick()
-        elif self._facts is not None and self._queued <= SHORT_QUEUE:
+        elif self._facts is not None and self._present.queued <= SHORT_QUEUE:
             self.kick()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
@@ -224,7 +223,7 @@ class Coordinator:
         if time.monotonic() >= self._waiting_until_s:
             now = Now(self._clock.now(), time.monotonic())
             before = self._facts or self._watched or Facts(nodes={})
-            seen = self._seen_state()
+            seen = self._present.of(state, self._applied_by_all(state))
             self._watched = self._look(seen, before, now)
             self._reasons = waiting_reasons(seen, self._watched, now, self._settings.reconciler)
             self._reasons_of = (state, seen)
@@ -265,19 +264,15 @@ class Coordinator:
             self._term = self._raft.term
             self._leader_since_s = now.monotonic_s
             _log.info("%s coordinates now (term %d)", self._node, self._term)
-        state, settings = self._seen_state(), self._settings.reconciler
+        whole, settings = self._replica.state, self._settings.reconciler
+        state = self._present.contenders_of(whole, self._applied_by_all(whole))
         self._facts = self._look(state, self._facts, now)
         active = state.active_jobs()
-        self._queued = [job.status for job in active].count(JobStatus.QUEUED)
         self._clock.hold(any(map(is_measured, active)))
         decisions = reconcile(state, self._facts, now, settings)
         decisions = with_next_generations(state, self._facts, now, settings, decisions)
         self._carry_out(decisions, now.monotonic_s)
         self._is_steady = not decisions and is_steady(active, self._facts)
-
-    def _seen_state(self) -> ClusterState:
-        state = self._replica.state
-        return self._present.of(state, self._applied_by_all(state))
 
     def _applied_by_all(self, state: ClusterState) -> int:
         """The index up to which all nodes that may have workers have applied the log, by their

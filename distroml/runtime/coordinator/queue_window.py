@@ -8,7 +8,7 @@ has not learned of its end and may still start its workers.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from msgspec.structs import replace
 
@@ -44,6 +44,30 @@ def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
     return _cut_queue(state, _Lines(state), window)[0]
 
 
+def contenders(state: ClusterState) -> ClusterState:
+    """``state`` without the new jobs that stand behind more jobs of their project and size than the cluster has slots.
+
+    Whatever holds up one of those holds them up too, and not all of those can start. So no decision depends on them.
+    """
+    slots = sum(node.slots for node in state.nodes.values())
+    new = [
+        job
+        for job in state.jobs.values()
+        if job.status is JobStatus.QUEUED and job.generation is None and not _concerns_others(job)
+    ]
+    ahead: Counter[object] = Counter()
+    behind = set()
+    for job in sorted(new, key=_queue_order):
+        spec = job.spec
+        alike = (spec.project, spec.resources, takes_gpus(spec))
+        ahead[alike] += 1
+        if ahead[alike] > slots + 1:
+            behind.add(job.job_id)
+    if not behind:
+        return state
+    return replace(state, jobs={key: job for key, job in state.jobs.items() if key not in behind})
+
+
 def only_queues(entry: Entry | None, events: tuple[Event, ...]) -> bool:
     """Whether an entry added at most one job to the queue, and changed no other job, no node and no project."""
     return entry is not None and type(entry.command) is SubmitJob and len(events) <= 1
@@ -53,9 +77,12 @@ class PresentPart:
     """Keeps a ``present_part`` for as long as it holds: finding it looks at every job, and most submits leave it as it is."""
 
     def __init__(self, window: int = WINDOW) -> None:
+        self.queued = 0
+        """How many of its jobs are QUEUED."""
         self._window = window
         self._state: ClusterState | None = None
         self._jobs: dict[str, Job] = {}
+        self._contenders: dict[str, Job] | None = None
         self._lines = _Lines(ClusterState())
         self._ends: dict[_Line, _Order] = {}
         self._applied_from, self._applied_below = 0, math.inf
@@ -67,6 +94,13 @@ class PresentPart:
         if state is not self._state or not holds:
             self._find(state, applied_by_all)
         return state if self._jobs is state.jobs else replace(state, jobs=self._jobs)
+
+    def contenders_of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
+        """The ``contenders`` in the present part."""
+        part = self.of(state, applied_by_all)
+        if self._contenders is None:
+            self._contenders = contenders(part).jobs
+        return part if self._contenders is part.jobs else replace(part, jobs=self._contenders)
 
     def applied(self, state: ClusterState, entry: Entry | None, events: tuple[Event, ...]) -> None:
         """To be called after each entry, with the state that it led to; or never."""
@@ -85,7 +119,8 @@ class PresentPart:
         present = _without_jobs_at_rest(state, applied_by_all)
         self._state, self._lines = state, _Lines(state)
         part, self._ends = _cut_queue(present, self._lines, self._window)
-        self._jobs = part.jobs
+        self._jobs, self._contenders = part.jobs, None
+        self.queued = [job.status for job in part.jobs.values()].count(JobStatus.QUEUED)
         resting = (job.change_index for job in part.jobs.values() if job.status in _AT_REST)
         self._applied_from = applied_by_all if present is not state else 0
         self._applied_below = min(

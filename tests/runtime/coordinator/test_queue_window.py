@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from distroml.commands import AnyCommand, CancelJob, Entry
 from distroml.consensus.state import ClusterState
 from distroml.model import JobStatus
 from distroml.runtime.coordinator.placement import Host, Request
-from distroml.runtime.coordinator.queue_window import PresentPart, present_part, queue_window
+from distroml.runtime.coordinator.queue_window import (
+    PresentPart,
+    contenders,
+    present_part,
+    queue_window,
+)
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
 from tests.builders import Log, form, members, node, submit
 
@@ -97,6 +103,16 @@ def test_a_present_part_that_is_kept_equals_one_that_is_found_anew(
         for by_all in (log.state.index - lag, log.state.index - 1):
             part = present_part(log.state, by_all, 2)
             assert kept.of(log.state, by_all) == part
+
+
+@given(st.lists(st.tuples(st.sampled_from([1, 3, 9]), st.integers(0, 1)), min_size=12, max_size=30))
+def test_the_contenders_alone_give_the_same_starts_and_hold_up_the_same(
+    jobs: list[tuple[int, int]],
+) -> None:
+    state = queue_of(jobs)
+    few, whole = started(contenders(state)), started(state)
+    assert replace(few, waiting={}) == replace(whole, waiting={})
+    assert len(contenders(state).jobs) <= 3 * (SLOTS + 1)
 
 
 def test_a_job_that_is_submitted_behind_the_window_needs_no_look_at_the_others() -> None:
