@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from distroml.commands import Entry, Outcome, SubmitJob, decode_entry
@@ -36,7 +35,7 @@ class Replica:
         self.state = ClusterState()
         self._listeners: list[Listener] = []
         self._syncs: list[Callable[[], None]] = []
-        self._events: dict[str, deque[Event]] = {}
+        self._events: dict[str, list[Event]] = {}
         """By job, the one that changed last at the end."""
         self._events_kept = 0
         self._applied_at = 0.0
@@ -136,9 +135,10 @@ class Replica:
             if event.type == "removed":
                 self._drop_events(event.job_id)
                 continue
-            kept = self._events.pop(event.job_id, None) or deque(maxlen=MAX_EVENTS_PER_JOB)
+            kept = self._events.pop(event.job_id, None) or []
             self._events_kept += len(kept) < MAX_EVENTS_PER_JOB
             kept.append(event)
+            del kept[:-MAX_EVENTS_PER_JOB]  # a deque would take 760 bytes for a job's first event
             self._events[event.job_id] = kept
         while self._events_kept > MAX_EVENTS:
             self._drop_events(next(iter(self._events)))

@@ -46,8 +46,8 @@ class JobBodies:
         self._kept: OrderedDict[str, _Kept] = OrderedDict()
         self._size_bytes = 0
 
-    def of(self, job: Job, newest: Newest) -> bytes:
-        """The encoded ``views.job_view``."""
+    def of(self, job: Job, newest: Newest, *, keep: bool = True) -> bytes:
+        """The encoded ``views.job_view``. Without ``keep`` it pushes no other body out, as those of a sweep would."""
         services = self._services
         level = services.state().level
         waits_for = services.waiting().get(job.job_id) if job.status in WAITING else None
@@ -64,7 +64,8 @@ class JobBodies:
             view = _view(kept, reports, newest)
             body = msgspec.json.encode(view)
             kept = replace(kept, view=view if kept.nodes else None, observed=observed, body=body)
-            self._keep(kept)
+            if keep:
+                self._keep(kept)
         return kept.body
 
     def _keep(self, kept: _Kept) -> None:

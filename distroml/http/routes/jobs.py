@@ -255,7 +255,8 @@ async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
     """A job as it stands, also as the answer to a write."""
-    response = JsonResponse(call.shared.job_bodies.of(job, await newest_of(call, job)), status)
+    body = call.shared.job_bodies.of(job, await newest_of(call, job), keep=outcome is None)
+    response = JsonResponse(body, status)
     if outcome is not None:
         response.headers.update(replayed(outcome))
     return response
