@@ -270,7 +270,10 @@ def _check_read(
     also: tuple[str, ...] = (),
 ) -> None:
     """Refuse a field that is set although only other rows of ``table`` than the chosen one read it."""
-    for name, default in asdict(type(given)()).items():
+    usual = type(given)()
+    if given == usual:
+        return
+    for name, default in asdict(usual).items():
         if getattr(given, name) == default or name in (*table[chosen], *also):
             continue
         if readers := [one for one, fields in table.items() if name in fields]:

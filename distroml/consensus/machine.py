@@ -93,7 +93,10 @@ def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Appli
     except Refused as refusal:
         return Applied(_count(state, refusal.slug), Outcome(index, refusal.slug, refusal.detail))
     outcome = Outcome(index, job_id=change.job_id, job_ids=change.job_ids)
-    changed = webhooks.announced(state, context, datasets.followed(context, change))
+    if type(command) is c.SubmitJob and len(change.events) == 1:
+        changed = change.state  # no job has ended or gone, so no task fails and no webhook is due
+    else:
+        changed = webhooks.announced(state, context, datasets.followed(context, change))
     return Applied(_keep_key(changed, context, command, outcome), outcome, change.events)
 
 

@@ -295,10 +295,11 @@ async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
 
 
 def _plain(body: bytes) -> bytes:
+    if _is_plain(body):
+        return body
     try:
         text = decode(body)
-        if not _has_plainly_no_repeats(text):
-            json_text.parse(text)
+        json_text.parse(text)
     except Unreadable as error:
         if error.field is not None:
             raise InvalidSpec(f"The body: {error}.", field=error.field) from None
@@ -308,12 +309,15 @@ def _plain(body: bytes) -> bytes:
     return text.encode() or body
 
 
-def _has_plainly_no_repeats(text: str) -> bool:
-    """Whether decoding loses no colon, as it would with a repeated field. Several times as fast as the search for one."""
-    if "\\u003" in text:
+def _is_plain(body: bytes) -> bool:
+    """Whether it is JSON in UTF-8 that loses no colon in decoding, as it would with a repeated field.
+
+    That is several times as fast as the search for one.
+    """
+    if b"\\u003" in body:
         return False  # it may spell a colon
     try:
-        return msgspec.json.encode(msgspec.json.decode(text)).count(b":") == text.count(":")
+        return msgspec.json.encode(msgspec.json.decode(body)).count(b":") == body.count(b":")
     except UNDECODABLE:
         return False
 

@@ -249,6 +249,7 @@ def job_view(
         level: the cluster's.
     """
     saved, labels, span = job.newest_checkpoint(), job.labels, job.span_context
+    created_at = timestamp(job.created_at)
     return JobView(
         job_id=job.job_id,
         run_id=job.run_id,
@@ -264,8 +265,8 @@ def job_view(
         reason=_reason(job, waiting),
         generation=job.generation_number,
         restarts=job.restarts,
-        created_at=timestamp(job.created_at),
-        changed_at=timestamp(job.changed_at),
+        created_at=created_at,
+        changed_at=created_at if job.changed_at == job.created_at else timestamp(job.changed_at),
         started_at=timestamp_or_none(job.started_at),
         finished_at=timestamp_or_none(job.finished_at),
         stop_requested=job.stop_requested,
