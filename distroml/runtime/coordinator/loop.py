@@ -19,7 +19,14 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from distroml.commands import AnyCommand, Entry, Outcome, RegisterNode, SetNodeStatus
+from distroml.commands import (
+    AnyCommand,
+    Entry,
+    FailGeneration,
+    Outcome,
+    RegisterNode,
+    SetNodeStatus,
+)
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -270,9 +277,15 @@ class Coordinator:
         active = state.active_jobs()
         self._clock.hold(any(map(is_measured, active)))
         decisions = reconcile(state, self._facts, now, settings)
-        decisions = with_next_generations(state, self._facts, now, settings, decisions)
+        # A failure that is being committed is decided again in each turn, and looking ahead would delay that commit.
+        if any(self._is_new_failure(one) for one in decisions):
+            decisions = with_next_generations(state, self._facts, now, settings, decisions)
         self._carry_out(decisions, now.monotonic_s)
         self._is_steady = not decisions and is_steady(active, self._facts)
+
+    def _is_new_failure(self, decision: Decision) -> bool:
+        action = decision.action
+        return isinstance(action, FailGeneration) and _subject(action) not in self._under_way
 
     def _applied_by_all(self, state: ClusterState) -> int:
         """The index up to which all nodes that may have workers have applied the log, by their
