@@ -1,6 +1,6 @@
 """A small process that has torch imported and forks workers from itself: ``... .forkserver --fd N --listen PATH``.
 
-Importing torch takes seconds, a fork some tens of milliseconds. The agent starts one forkserver, hands it one end
+Importing torch takes seconds, a fork milliseconds. The agent starts one forkserver, hands it one end
 of a Unix socket pair as descriptor N, and sends ``Spawn``; it gets ``Ready``, ``Spawned``, ``SpawnFailed`` and
 ``Exited`` back (``runtime.control.messages``). The forkserver stays single-threaded, since only then is a fork safe.
 

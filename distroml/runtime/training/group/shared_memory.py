@@ -27,7 +27,7 @@ HEADER_BYTES = 4096
 def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     """``size_bytes`` of memory of each rank, as uint8 in rank order; None where they cannot share any.
 
-    All ranks call it at the same time.
+    All ranks call it at the same time. Its pages are allocated at once.
 
     Raises:
         CollectiveBroken: a rank is gone.
