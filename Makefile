@@ -8,7 +8,8 @@
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
-JOBS ?= 2
+# Many tests wait, so three processes keep two cores busy.
+JOBS ?= 3
 SEEDS ?= 200
 MINUTES ?= 5
 SCHEDULES ?= 20
@@ -24,7 +25,7 @@ OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
-PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --ignore tests/deploy $(ARGS)
+PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deploy $(ARGS)
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
@@ -169,6 +170,6 @@ $(STAMP): pyproject.toml constraints.txt
 
 # Only tests need these, so the demo does not wait for them.
 $(FRAMEWORKS_STAMP): $(STAMP)
-	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Lightning) ..."
+	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, Lightning) ..."
 	@$(INSTALL) -e '.[frameworks]'
 	@touch $@

@@ -22,26 +22,26 @@ for _name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "ALLOW_HTTP", "PROJECT"):
 
 LONG = (
     "scripts",
+    "compat/test_rolling.py",
+    "runtime/worker",
     "integration/test_deaths.py",
     "integration/test_strategies.py",
-    "runtime/strategies",
-    "runtime/worker",
+    "compat",
+    "bench",
+    "chaos",
     "integration",
     "runtime/isolation",
-    "runtime/elastic",
     "runtime/script",
-    "runtime/checkpoint/test_crashes.py",
     "mutants",
-    "chaos",
-    "compat/test_rolling.py",
-    "bench",
-    "compat",
+    "runtime/elastic",
+    "runtime/strategies",
+    "runtime/checkpoint/test_crashes.py",
     "examples",
     "node/test_tracing.py",
     "runtime/checkpoint/test_stores.py",
     "runtime/training",
 )
-"""Tests that start many processes, the longest first, so that no process of ``make test`` ends long after the others."""
+"""Tests that start many processes, the longest first, so that no process of a tier ends long after the others."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
