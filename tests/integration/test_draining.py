@@ -11,8 +11,6 @@ from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import UNHURRIED, long_spec, until_step
 
-pytestmark = pytest.mark.slow
-
 STEPS = 250
 
 
@@ -25,6 +23,7 @@ async def _stop(cluster: LocalCluster, name: str) -> None:
     await cluster.nodes[name].stop()
 
 
+@pytest.mark.quick("_drain")
 @pytest.mark.parametrize("leave", [_drain, _stop])
 async def test_the_only_rank_of_a_run_loses_no_step(
     start_cluster: StartCluster, leave: Any

@@ -144,6 +144,9 @@ def _connected(address: str) -> socket.socket:
 @functools.cache
 def _start(kind: str, number: int = 0) -> str:
     """Returns once it has done its imports: no test is to wait for that in vain."""
+    from distroml.host.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
+
+    tunables = {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind == WORKERS else {}
     own = f"distroml-warm-{os.getpid()}-{kind}-{number}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind("\0" + own)
@@ -153,7 +156,7 @@ def _start(kind: str, number: int = 0) -> str:
             stdin=subprocess.PIPE,
             pass_fds=[listener.fileno()],
             cwd=ROOT,
-            env=os.environ | ENVIRONMENT[kind],
+            env=os.environ | ENVIRONMENT[kind] | tunables,
         )
     atexit.register(process.communicate)
     with _connected(own) as connection:
