@@ -31,6 +31,7 @@ from distroml.consensus.frames import (
     NEWEST_VERSION,
     OLDEST_VERSION,
     BadFrame,
+    Channel,
     Confirm,
     FrameReader,
     Hello,
@@ -114,6 +115,9 @@ class _Connection(asyncio.Protocol):
         self._deadline: asyncio.TimerHandle | None = None
         self._tls = tls
         self._tag_of: TagOf | None = None
+        self._held: list[bytes] = []
+        """Frames that the transport does not have yet, in order."""
+        self._held_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -210,14 +214,21 @@ class _Connection(asyncio.Protocol):
 
     def write(self, channel: int, body: bytes) -> None:
         """Send one frame, encrypted or tagged as this connection requires."""
-        transport = self.transport
-        if transport is None or transport.is_closing():
-            return
+        self._hold(channel, body)
+        self._flush()
+
+    def _hold(self, channel: int, body: bytes) -> None:
         if self._tag_of is None:
             frame = encode_frame(channel, body)
         else:
             frame = encode_tagged_frame(channel, body, self._tag_of)
-        transport.write(frame if self._tls is None else self._tls.encrypt(frame))
+        self._held.append(frame)
+        self._held_bytes += len(frame)
+
+    def _flush(self) -> None:
+        frames, self._held, self._held_bytes = b"".join(self._held), [], 0
+        if frames and self.transport is not None and not self.transport.is_closing():
+            self.transport.write(frames if self._tls is None else self._tls.encrypt(frames))
 
     def say(self, message: LinkMessage) -> None:
         self.write(LINK_CHANNEL, msgspec.msgpack.encode(message))
@@ -324,14 +335,22 @@ class Outbound(_Connection):
             self.ready.set_result(False)
 
     def send(self, channel: int, body: bytes, queue_bytes: int) -> bool:
-        """Queues a frame unless more than `queue_bytes` would then be unsent."""
+        """Queues a frame unless more than `queue_bytes` would then be unsent.
+
+        Proposals come in bursts, so those of one iteration of the event loop share a write: each write wakes the leader.
+        """
         transport = self.transport
         if transport is None or transport.is_closing():
             return False
-        waiting = transport.get_write_buffer_size()
+        waiting = transport.get_write_buffer_size() + self._held_bytes
         if waiting and waiting + HEADER_BYTES + len(body) > queue_bytes:
             return False
-        self.write(channel, body)
+        if channel == Channel.PROPOSE:
+            if not self._held:
+                asyncio.get_running_loop().call_soon(self._flush)
+            self._hold(channel, body)
+        else:
+            self.write(channel, body)
         self._idle = False
         return True
 

@@ -175,6 +175,19 @@ async def test_frames_arrive_in_order_on_their_channels(net: Net) -> None:
     assert control == [("a", Channel.RAFT, b"%d" % number) for number in range(50)]
 
 
+async def test_a_burst_of_proposals_is_bounded_and_keeps_its_place_among_other_frames(
+    net: Net,
+) -> None:
+    a, _ = await net.pair()
+    sent = [(Channel.PROPOSE, b"1"), (Channel.RAFT, b"2"), (Channel.PROPOSE, b"3")]
+    assert all(a.send("b", *frame) for frame in sent)
+    while a.send("b", Channel.PROPOSE, body := bytes(100_000)):
+        sent.append((Channel.PROPOSE, body))
+        assert (len(sent) - 3) * len(body) <= a.limits.control_queue_bytes
+    await until(lambda: len(net.received["b"]) == len(sent), "all frames arrived")
+    assert [frame[1:] for frame in net.received["b"]] == sent
+
+
 async def test_a_frame_of_the_largest_size_arrives_and_a_larger_one_is_a_defect(net: Net) -> None:
     a, _ = await net.pair()
     body = bytes(a.limits.frame_bytes)
