@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct
-from msgspec.structs import FieldInfo, replace
+from msgspec.structs import FieldInfo, astuple, replace
 
 from distroml.errors import NotBuilt
 from distroml.spec_datasets import is_free_text
@@ -250,6 +250,16 @@ def sparing(spec: JobSpec) -> JobSpec:
     return as_of(max([FIRST, *(need.level for need in _needs(spec))]), spec)
 
 
+def without_defaults(spec: JobSpec) -> JobSpec:
+    """The specification, to be encoded without the fields that have their defaults, which are the same in all versions.
+
+    Nodes decode that several times as fast, and their jobs share the sections that it leaves out.
+    """
+    names, defaults, empty = _defaults(type(spec))
+    fields = zip(names, astuple(spec), defaults, strict=True)
+    return replace(empty, **{name: held for name, held, default in fields if held != default})
+
+
 def of_field(kind: type[Struct], name: str) -> int:
     """The level that brought a field, which is listed under the class that declares it."""
     return max(FIELDS.get(f"{base.__name__}.{name}", FIRST) for base in kind.__mro__)
@@ -320,6 +330,13 @@ def _declared(kind: type[Struct]) -> tuple[tuple[str, Any, int], ...]:
     """Name, default and level of each field. Kept, since ``msgspec.structs.fields`` evaluates all annotations each time."""
     fields = msgspec.structs.fields(kind)
     return tuple((one.name, _default(one), of_field(kind, one.name)) for one in fields)
+
+
+@functools.cache
+def _defaults(kind: type[JobSpec]) -> tuple[tuple[str, ...], tuple[Any, ...], JobSpec]:
+    """The names of its fields, their defaults, and an instance in which all are UNSET."""
+    names, usual = kind.__struct_fields__, kind()
+    return names, astuple(usual), replace(usual, **dict.fromkeys(names, UNSET))
 
 
 def _default(field: FieldInfo) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml import levels
 from distroml.commands.accounts import AccountCommand
@@ -157,6 +158,8 @@ def first_entry(level: int, at: float) -> bytes | None:
 
 def encode_entry(entry: Entry, level: int = levels.NEWEST) -> bytes:
     """MessagePack bytes of an entry, as nodes of a cluster at ``level`` read them."""
+    if type(command := entry.command) is SubmitJob:
+        entry = replace(entry, command=replace(command, spec=levels.without_defaults(command.spec)))
     return _encoder.encode(levels.as_of(level, entry))
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from distroml import commands as c
-from distroml.commands import Entry, Outcome, encode_entry
+from distroml.commands import Entry, Outcome, decode_entry, encode_entry
 from distroml.consensus import replica as module
 from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.replica import Replica
 from distroml.model import Event
+from distroml.spec import convert_spec
 from tests.builders import node, submit
 
 Told = list[tuple[Entry | None, Outcome, tuple[Event, ...]]]
@@ -172,3 +175,16 @@ class TestRecentEvents:
         log(c.RemoveJob(job_id="busy"))
         log(submit("another"))
         assert [log.events(job) for job in ("new", "newest", "another")] == [["QUEUED"]] * 3
+
+
+@pytest.mark.parametrize(
+    "document",
+    [{}, {"seed": 3, "resources": {"workers": 2}}, {"script": "true", "tags": {"a": "b"}}],
+    ids=str,
+)
+def test_the_defaults_that_an_entry_leaves_out_come_back_to_the_byte(document: dict) -> None:
+    """A default of 0 for a float would be 0.0 only on nodes that have read the job from a snapshot."""
+    entry = Entry("a", 1, 1, 1, 1.0, replace(submit("x"), spec=convert_spec(document)))
+    whole, short = msgspec.msgpack.encode(entry), encode_entry(entry)
+    assert len(short) < len(whole) / 2
+    assert len({msgspec.msgpack.encode(decode_entry(one)) for one in (whole, short)}) == 1
