@@ -4,7 +4,7 @@ Pure. A state never changes, so each entry copies the table of jobs, that of key
 thousands of jobs that costs more than all the rest of a submit.
 
 Outcomes, events and the state after a batch are exactly those of ``machine.apply_entry``, however a node cuts the log into
-batches. The states *within* a batch are ahead: their jobs, keys and audit records are already those of its end.
+batches. The states *within* a batch are ahead: their jobs, keys, outcomes and audit records are already those of its end.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.consensus import machine
 from distroml.consensus.audit import MAX_RECORDS
 from distroml.consensus.comparison import span_of
 from distroml.consensus.machine import Applied
-from distroml.consensus.state import MAX_JOBS, ClusterState
+from distroml.consensus.state import MAX_JOBS, ClusterState, ProposerRecord
 
 MAX_ENTRIES: Final = 256
 """Of one batch; fewer than a bucket of the audit trail holds."""
@@ -47,10 +47,12 @@ def batch_size(state: ClusterState, entries: Sequence[Entry], previous_at: float
 def apply_batch(state: ClusterState, first_index: int, entries: Sequence[Entry]) -> list[Applied]:
     """Apply consecutive entries, no more than ``batch_size`` allows. ``state`` stays as it is."""
     has_keys = any(getattr(one.command, "key", None) is not None for one in entries)
+    proposers = {one.proposer for one in entries} & state.proposers.keys()
     draft = replace(
         state,
         jobs=state.jobs.copy(),
         keys=state.keys.copy() if has_keys else state.keys,
+        proposers=state.proposers | {name: _copied(state.proposers[name]) for name in proposers},
         audit=replace(state.audit, scopes={}, kept=0),
     )
     results = []
@@ -62,3 +64,7 @@ def apply_batch(state: ClusterState, first_index: int, entries: Sequence[Entry])
         replace(one, state=replace(one.state, audit=replace(audit, latest=one.state.audit.latest)))
         for one in results
     ]
+
+
+def _copied(record: ProposerRecord) -> ProposerRecord:
+    return replace(record, outcomes=record.outcomes.copy())

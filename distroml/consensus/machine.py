@@ -77,7 +77,7 @@ def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = 
         return Applied(state, Outcome(index, "stale-proposer", "this proposal was settled before"))
     applied = _once(state, context, entry.command)
     state = audited(state, applied.state, entry, applied.outcome)
-    return replace(applied, state=_remember(state, entry, record, applied.outcome))
+    return replace(applied, state=_remember(state, context, entry, record, applied.outcome))
 
 
 def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Applied:
@@ -104,10 +104,10 @@ def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Appli
 
 
 def _remember(
-    state: ClusterState, entry: Entry, record: ProposerRecord, outcome: Outcome
+    state: ClusterState, context: Context, entry: Entry, record: ProposerRecord, outcome: Outcome
 ) -> ClusterState:
     settled = max(record.settled, entry.settled)
-    outcomes = record.outcomes.copy()
+    outcomes = record.outcomes if context.in_place else record.outcomes.copy()
     if outcomes and min(outcomes) < settled:  # the entries of a burst mostly settle nothing
         outcomes = {seq: kept for seq, kept in outcomes.items() if seq >= settled}
     outcomes[entry.sequence] = outcome

@@ -31,7 +31,7 @@ class Context(Struct, frozen=True):
     index: int
     at: float
     in_place: bool = False
-    """Nobody else has the state's tables of jobs and keys yet, so a new entry in them needs no copy (``batches``)."""
+    """Nobody else has the state's tables of jobs, keys and outcomes yet, so a new entry in them needs no copy (``batches``)."""
 
 
 class Change(Struct, frozen=True):

@@ -112,11 +112,12 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
     state = call.services.state()
     check_store(call.caller, state, placed)
     named, unknown = with_origin(state, placed)
+    key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
     command = SubmitJob(
-        key=limits.idempotency_key(call.request),
-        request_sha256=request_digest("POST /api/jobs", bytes_of(spec)),
-        job_id=f"job-{secrets.token_hex(8)}",
-        run_id=f"run-{secrets.token_hex(8)}",
+        key=key,
+        request_sha256="" if key is None else request_digest("POST /api/jobs", bytes_of(spec)),
+        job_id=f"job-{digits[:16]}",
+        run_id=f"run-{digits[16:]}",
         spec=named,
         traceparent=call.request.get(REQUEST_SPAN, ""),
     )
