@@ -280,7 +280,8 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
             return False
         end = min(self.commit_index, self.applied_index + APPLY_PER_TURN)
         offset = self.log.anchor_index
-        entries = self.log.entries[self.applied_index + 1 - offset : end + 1 - offset]
+        due = range(self.applied_index + 1, end + 1)
+        entries = [self.log.entries[index - offset] for index in due]  # a slice would hide a gap
         if self._announce is not None and len(entries) > 1:
             self._announce([(index, one[1:]) for one, index, _ in entries if one[:1] == REGULAR])
         for command, index, _ in entries:
