@@ -43,6 +43,7 @@ test: check $(FRAMEWORKS_STAMP) network-tools chromium ## checks, all tests in p
 
 # The deploy tests mostly wait, so the slow ones run beside them. Chaos judges times, and has the machine to itself.
 test-all: test etcd ## everything, each test once
+	@echo "The slow and the deploy tests run side by side; each prints its results when it has ended."
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy
 	@$(MAKE) --no-print-directory test-chaos
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -56,5 +57,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """With torch and all tests imported, each full collection would take half a second."""
-    gc.freeze()
+    gc.freeze()  # with torch and all tests imported, each full collection would take half a second
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)  # as in a worker; idle threads would spin while other tests run

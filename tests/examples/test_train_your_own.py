@@ -10,6 +10,7 @@ from distroml.spec import parse_spec
 SPEC = Path(__file__).parents[2] / "examples" / "own.json"
 
 
+@pytest.mark.slow
 def test_the_users_own_model_trains_on_real_data(agent: Any) -> None:
     pytest.importorskip("sklearn")
     spec = parse_spec(SPEC.read_bytes())

@@ -14,6 +14,8 @@ from distroml.errors import Unauthorized
 from distroml.local_cluster import LocalCluster, LocalNode
 from tests.http.auth.tokens import bearer, id_of
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 60.0
 
 

@@ -129,7 +129,6 @@ def until(client: Client, job_id: str, holds: Callable[[Json], Any], what: str) 
     return job
 
 
-@pytest.mark.quick
 def test_a_broken_line_fails_at_once_or_is_left_out_and_a_replaced_file_is_found(
     cli: Cli, client: Client
 ) -> None:

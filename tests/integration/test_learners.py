@@ -65,7 +65,6 @@ async def test_a_job_on_learners_outlives_the_leader_and_a_learner(
             assert ours["lines"]
 
 
-@pytest.mark.quick
 async def test_leadership_moves_among_voters_on_a_word_at_any_node(
     start_cluster: StartCluster,
 ) -> None:

@@ -111,7 +111,6 @@ async def until_said(cluster: LocalCluster, client: AsyncClient, job_id: str, wo
     )
 
 
-@pytest.mark.quick
 async def test_a_paused_job_has_no_processes_and_outlasts_the_cluster(
     cluster, client, undisturbed, tmp_path
 ):

@@ -84,7 +84,6 @@ async def test_a_host_that_is_lost_with_its_disk_takes_no_checkpoint_with_it(
             assert measured["distroml_checkpoint_files_lost"] == 0
 
 
-@pytest.mark.quick
 async def test_a_broken_copy_is_not_the_end_of_a_checkpoint(start_cluster: StartCluster) -> None:
     async with start_cluster(nodes=3, slots=1) as cluster, cluster.client(timeout_s=60.0) as client:
         spec = endless_spec(workers=3)

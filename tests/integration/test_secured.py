@@ -46,6 +46,7 @@ def recipe(cluster: LocalCluster) -> list[list[str]]:
     return [block.replace("$ ", "").splitlines() for block in re.findall(r"```\w+\n([^`]+)", text)]
 
 
+@pytest.mark.slow
 async def test_the_recipe_for_three_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

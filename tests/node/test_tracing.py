@@ -136,6 +136,7 @@ def test_the_path_of_traces_is_added_to_a_base(base: str) -> None:
     assert traces_url("env") is None
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 async def test_a_killed_worker_leaves_one_trace_of_the_whole_stack(
     collector: Collector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

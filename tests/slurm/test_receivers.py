@@ -8,6 +8,7 @@ from distroml.slurm import receivers
 from tests.runtime.notifications.receiver import receiving
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 async def test_those_of_the_owner_are_allowed_and_waited_for(tmp_path):
     cluster, events = (

@@ -126,6 +126,7 @@ def _gone(pid: int) -> bool:
     return stat.rsplit(")", 1)[1].split()[0] == "Z"
 
 
+@pytest.mark.slow
 async def test_workers_and_then_the_forkserver_are_killed_and_the_next_one_finishes_the_job(
     agent: RealAgent,
 ) -> None:

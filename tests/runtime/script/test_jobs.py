@@ -142,7 +142,6 @@ async def test_what_a_killed_worker_leaves_is_ended_and_the_start_is_said_to_be_
     assert all(map(is_gone, children))
 
 
-@pytest.mark.quick
 async def test_a_cancelled_job_leaves_no_process(job):
     await job.submit(WAITS_AT_FIRST)
     (worker,) = await job.workers(stands_by)
@@ -265,7 +264,7 @@ BAD = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.quick("no file")
 @pytest.mark.parametrize("name", BAD)
 async def test_bad_input_ends_with_a_sentence(job, name):
     source, command, said, starts = BAD[name]

@@ -115,6 +115,7 @@ def test_it_waits_before_its_first_effect(scene, capfd, effect):
     assert capfd.readouterr().out == "before\nafter\n"
 
 
+@pytest.mark.slow
 def test_it_waits_before_torch_writes_past_python(scene):
     program = scene.standing_by("import torch; torch.save(torch.nn.Linear(1, 1), 'model.pt')")
     assert program.waits_before == "calls save"

@@ -176,6 +176,7 @@ def test_an_optimizer_of_other_parameters_is_refused() -> None:
         take_step(adapter, state, dist, [part])
 
 
+@pytest.mark.slow
 def test_importing_distroml_does_not_import_torch() -> None:
     code = (
         "import sys, distroml; assert 'torch' not in sys.modules; "

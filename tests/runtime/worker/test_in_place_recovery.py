@@ -325,7 +325,6 @@ def test_a_generation_that_fails_while_it_forms(agent: AgentStub, undisturbed: A
     same(run.outcome(), undisturbed["mlp"][0])
 
 
-@pytest.mark.quick
 def test_a_spare_is_prepared_and_waits(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp"))
     spare = agent.spawn(agent.plan(run.spec, run.run_id))
@@ -351,7 +350,6 @@ def test_who_came_last_can_tell_of_the_whole_run(agent: AgentStub, undisturbed: 
     assert series([newcomer]) == undisturbed["mlp"][1]
 
 
-@pytest.mark.quick
 def test_without_survivors_the_checkpoint_is_read(agent: AgentStub, undisturbed: Any) -> None:
     run = Run(agent, spec("mlp", every_n_steps=10))
     run.train_to(10)

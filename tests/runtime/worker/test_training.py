@@ -426,6 +426,7 @@ def test_a_run_that_was_already_done_ends_at_once(agent: AgentStub) -> None:
     assert again[0].shards == []
 
 
+@pytest.mark.slow
 def test_a_resume_can_change_the_number_of_ranks(agent: AgentStub) -> None:
     whole = finished(agent.run(spec_of(3)))
     checkpoint = agent.commit(whole, 7)
