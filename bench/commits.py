@@ -55,12 +55,17 @@ async def latencies_s(cluster: LocalCluster, spec: JobSpec, commits: int) -> lis
 
 
 async def rates(cluster: LocalCluster, spec: JobSpec, duration_s: float) -> tuple[float, float]:
-    """Commits and steps per second of a job that trains steadily."""
+    """Commits and steps per second of a job that trains steadily. On a busy machine it is watched until it has made one."""
     async with live_job.training(cluster, spec) as job, _watched(cluster, job) as seen:
         first, began_s = (await job.view())["step"], time.time()
+        for own in seen:
+            own.clear()
         await asyncio.sleep(duration_s)
-        last, ended_s = (await job.view())["step"], time.time()
-        committed = sum(began_s <= at <= ended_s for at in min(seen, key=len).values())
+        if spec.saves:
+            await _told_by_all(seen, 1)
+        view = await cluster.until(job.view, lambda view: view["step"] > first, "another step")
+        last, ended_s = view["step"], time.time()
+        committed = min(map(len, seen))
     took_s = ended_s - began_s
     return committed / took_s, (last - first) / took_s
 
