@@ -41,10 +41,10 @@ demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and
 test: check $(FRAMEWORKS_STAMP) network-tools chromium ## checks, all tests in process, and one real case of each matrix
 	@$(PYTEST) --tier=quick
 
-# The deploy tests mostly wait, so the slow ones run beside them. Chaos judges times, and has the machine to itself.
+# The deploy tests run in one of the JOBS processes, and the slow ones in the others. Chaos judges times, and has the machine to itself.
 test-all: test etcd ## everything, each test once
 	@echo "The slow and the deploy tests run side by side; each prints its results when it has ended."
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
 test-slow: $(FRAMEWORKS_STAMP) network-tools chromium etcd ## the other cases with real processes, mutants and benchmarks
