@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import os
+import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -79,6 +81,11 @@ def _settled(measure: object, most: int) -> int:
 
 @pytest.mark.timeout(900)
 def test_recoveries_leave_nothing_behind() -> None:
+    """In a process of its own: here, the heap and the threads that other tests have left would count too."""
+    subprocess.run([sys.executable, __file__], check=True, timeout=900)
+
+
+def _recover_again_and_again() -> None:
     for number in range(WARM_UP):
         _one_generation(number + 1)
     threads, descriptors = _threads(), _descriptors()
@@ -88,3 +95,8 @@ def test_recoveries_leave_nothing_behind() -> None:
     assert _settled(_threads, threads) <= threads
     assert _settled(_descriptors, descriptors) <= descriptors
     assert _memory_bytes() - memory_bytes < MAX_GROWTH_BYTES
+
+
+if __name__ == "__main__":
+    _recover_again_and_again()
+    os._exit(0)  # as a worker ends: threads of Gloo would abort an interpreter that shuts down
