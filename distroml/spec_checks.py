@@ -38,6 +38,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "checkpointing.compression": (("none", "zstd"), ()),
     "model": (("mlp", "cnn", "transformer"), ()),
 }
+_CHOICE_FIELDS = [(path, *path.rpartition(".")[::2], *values) for path, values in _CHOICES.items()]
 # which built-in models can read which built-in datasets
 _READS: dict[str, tuple[str, ...]] = {
     "mlp": ("synthetic", "digits"),
@@ -237,8 +238,7 @@ def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | st
 
 
 def _check_choices(spec: JobSpec) -> None:
-    for path, (available, planned) in _CHOICES.items():
-        parent, _, name = path.rpartition(".")
+    for path, parent, name, available, planned in _CHOICE_FIELDS:
         part = getattr(spec, parent) if parent else spec
         value = None if part is None else getattr(part, name)
         if value is None or value in available or (path == "model" and spec.entrypoint is not None):

@@ -71,7 +71,7 @@ class Audit(Struct, frozen=True, gc=False, kw_only=True):
             buckets = scopes[scope] = scopes.get(scope, {}).copy()
             for name, records in added.items():
                 before = buckets.get(name, ())
-                buckets[name] = before[len(records) - MAX_BUCKET_RECORDS :] + records
+                buckets[name] = (before + records)[-MAX_BUCKET_RECORDS:]
                 kept += len(buckets[name]) - len(before)
         return replace(later, scopes=scopes, kept=kept)
 

@@ -23,7 +23,7 @@ from distroml.consensus.machine import Applied
 from distroml.consensus.state import MAX_JOBS, ClusterState, ProposerRecord
 
 MAX_ENTRIES: Final = 256
-"""Of one batch; fewer than a bucket of the audit trail holds."""
+"""Of one batch."""
 
 
 def batch_size(state: ClusterState, entries: Sequence[Entry], previous_at: float) -> int:

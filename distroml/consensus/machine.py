@@ -56,9 +56,8 @@ def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = 
     """Apply one decoded entry: at most once per (proposer, incarnation, sequence). For ``in_place`` see ``Context``."""
     state, context = replace(state, index=index), Context(index, entry.at, in_place)
     if not entry.proposer:
-        return _once(
-            state, context, entry.command
-        )  # the log's initial entry, which is never retried
+        # The log's initial entry, which is never retried.
+        return _once(state, context, entry.command)
     record = state.proposers.get(entry.proposer, ProposerRecord(entry.incarnation))
     if entry.incarnation < record.incarnation:
         outcome = Outcome(

@@ -50,7 +50,8 @@ RETRY_MOST_S = 2.0
 """Longest delay between two attempts. Also used once this node's own log has accepted the entry: it
 can then be lost only through a change of leader, of which we are notified, or through an abandoned
 leadership transfer."""
-
+RETRY_TOGETHER_S = 0.01
+"""Entries that are due within this time are offered together, since finding them takes a look at all."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,10 +71,10 @@ class _Links(Protocol):
 
 
 class _Proposal:
-    """An entry that waits for its outcome, and the timer that offers it again."""
+    """An entry that waits for its outcome."""
 
     __slots__ = (
-        "data", "deadline", "offered", "outcome", "pause_s", "sequence", "term", "timeout_s", "timer",
+        "data", "deadline", "due_s", "offered", "outcome", "pause_s", "sequence", "term", "timeout_s",
     )  # fmt: skip
 
     def __init__(
@@ -84,13 +85,8 @@ class _Proposal:
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.offered = False
         self.pause_s = RETRY_FIRST_S
-        self.timer: asyncio.TimerHandle | None = None
-
-    def end(self) -> None:
-        """Stops the timer."""
-        if self.timer is not None:
-            self.timer.cancel()
-            self.timer = None
+        self.due_s = deadline
+        """When it is offered again or given up, by the loop's clock."""
 
 
 class Proposer:
@@ -123,6 +119,7 @@ class Proposer:
         self._waiting: dict[int, _Proposal] = {}
         """By sequence, in the order in which they were made."""
         self._writes_waiting = 0
+        self._timer: asyncio.TimerHandle | None = None
         self.registered = False
         """Set by the node once the cluster knows its incarnation."""
         self.forwarded_dropped = 0
@@ -168,7 +165,6 @@ class Proposer:
             self._offer_again(proposal)
             return await proposal.outcome
         finally:
-            proposal.end()
             del self._waiting[proposal.sequence]
             self._writes_waiting -= is_write
 
@@ -221,20 +217,36 @@ class Proposer:
 
     def _offer_again(self, proposal: _Proposal) -> None:
         """Offer an entry, for the first time or again, or give it up. Schedules the next attempt."""
-        proposal.end()
         if proposal.outcome.done():
             return
         loop = asyncio.get_running_loop()
-        left_s = proposal.deadline - loop.time()
-        if left_s <= 0 or not self._may_offer(proposal.term):
+        now_s = loop.time()
+        if now_s >= proposal.deadline or not self._may_offer(proposal.term):
             proposal.outcome.set_exception(self._given_up(proposal))
             return
         taken = self._offer(proposal.data)
         proposal.offered = proposal.offered or taken
         here = taken and self._raft.is_leader
         wait_s = RETRY_MOST_S if here else proposal.pause_s
-        proposal.timer = loop.call_later(min(wait_s, left_s), self._offer_again, proposal)
+        proposal.due_s = min(now_s + wait_s, proposal.deadline)
         proposal.pause_s = min(proposal.pause_s * 2, RETRY_MOST_S)
+        self._wake_by(proposal.due_s)
+
+    def _wake_by(self, due_s: float) -> None:
+        """All proposals share one timer: nearly all are answered before they are due."""
+        if self._timer is not None:
+            if self._timer.when() <= due_s:
+                return
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_at(due_s, self._offer_those_due)
+
+    def _offer_those_due(self) -> None:
+        self._timer, now_s = None, asyncio.get_running_loop().time()
+        for proposal in list(self._waiting.values()):
+            if proposal.due_s <= now_s:
+                self._offer_again(proposal)
+            else:
+                self._wake_by(max(proposal.due_s, now_s + RETRY_TOGETHER_S))
 
     def _given_up(self, proposal: _Proposal) -> Unavailable:
         if proposal.offered:

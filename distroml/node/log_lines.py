@@ -1,5 +1,4 @@
-"""Formats a node's log so that text from user code can neither control a terminal nor forge log
-lines."""
+"""A node's log as text, in which what comes from user code can neither control a terminal nor forge lines."""
 
 from __future__ import annotations
 
@@ -16,13 +15,14 @@ _Raised = tuple[type[BaseException], BaseException, TracebackType | None] | tupl
 class LogFormatter(logging.Formatter):
     """One line per message; only tracebacks have more."""
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """The line."""
-        return printable(super().formatMessage(record))
+    def __init__(self, node: str) -> None:
+        super().__init__()
+        self._node = node
 
-    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802
-        """Local time with milliseconds."""
-        return f"{_second(int(record.created))},{int(record.msecs):03d}"
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        """The line, which begins with the local time."""
+        at = f"{_second(int(record.created))},{int(record.msecs):03d}"
+        return printable(f"{at} {record.levelname:<7} {self._node} {record.name}: {record.message}")
 
     def formatException(self, ei: _Raised) -> str:  # noqa: N802
         """The traceback."""

@@ -103,7 +103,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _log_as_text(node: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(LogFormatter(f"%(asctime)s %(levelname)-7s {node} %(name)s: %(message)s"))
+    handler.setFormatter(LogFormatter(node))
     logging.basicConfig(handlers=[handler])
 
 

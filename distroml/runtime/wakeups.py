@@ -7,16 +7,17 @@ import asyncio
 import math
 from typing import Final
 
-GRID_S: Final = 0.1
+GRIDS_S: Final = (0.2, 0.1)
 
 
 def aligned_s(interval_s: float, now_s: float) -> float:
-    """The pause until the last multiple of ``GRID_S`` within an interval. One that is no such multiple itself is kept."""
-    steps = round(interval_s / GRID_S)
-    if steps < 1 or not math.isclose(steps * GRID_S, interval_s):
-        return interval_s
-    # A timer may fire a rounding error early, which must not count as the step before.
-    return min(interval_s, (math.floor(now_s / GRID_S + 1e-4) + steps) * GRID_S - now_s)
+    """The pause until the last point within an interval of the coarsest grid that divides it. Other intervals are kept."""
+    for grid_s in GRIDS_S:
+        steps = round(interval_s / grid_s)
+        if steps >= 1 and math.isclose(steps * grid_s, interval_s):
+            # A timer may fire a rounding error early, which must not count as the step before.
+            return min(interval_s, (math.floor(now_s / grid_s + 1e-4) + steps) * grid_s - now_s)
+    return interval_s
 
 
 async def pause(interval_s: float) -> None:

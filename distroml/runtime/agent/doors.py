@@ -24,7 +24,7 @@ from distroml.runtime.agent.reach import RETRY_MOST_S, Other, ReachTable, names_
 from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
-LOOK_S = 0.5
+LOOK_S = 0.6
 """Interval between checks for nodes to probe again."""
 MAX_DOORS = 4
 MAX_TRIES_AT_ONCE = 16

@@ -160,6 +160,17 @@ class Exits:
             except Exception:  # one worker's trouble must not keep the others unwatched
                 _log.exception("worker %s could not be tended", worker)
 
+    def needs_close_look(self) -> bool:
+        """Whether a timeout runs, or a process may be found stopped any moment."""
+        now_s = self._monotonic()
+        return any(
+            local.patience_ends_s is not None
+            or local.fact.program_pid is not None
+            or now_s - local.heard_s > PULSE_S
+            for local in self._workers.values()
+            if local.alive
+        )
+
     def _tend(self, local: LocalWorker, now_s: float) -> None:
         if not local.alive:
             return

@@ -46,8 +46,8 @@ from distroml.runtime.wakeups import pause
 
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
-TEND_S = 0.1
-"""How often logs are read and timeouts are checked."""
+TEND_S = 0.2
+"""How often logs are read and timeouts are checked; twice as often while a worker needs a close look."""
 
 
 class Supervisor:
@@ -431,7 +431,7 @@ class Supervisor:
 
     async def _tend_always(self) -> None:
         while True:
-            await pause(TEND_S)
+            await pause(TEND_S / 2 if self._exits.needs_close_look() else TEND_S)
             self.tend()
             self._prune_when_due()
 

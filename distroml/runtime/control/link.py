@@ -59,11 +59,12 @@ from distroml.runtime.control.supply import Supply
 CONNECT_TIMEOUT_S = 10.0
 FLUSH_TIMEOUT_S = 10.0
 PROGRESS_INTERVAL_S = 0.1
+POSITION_INTERVAL_S = 0.2
 MAX_PENDING_METRICS = 4096
 MAX_METRICS_PER_FRAME = 1024
 MAX_REPEATED_METRICS = MAX_PENDING_METRICS
 """The newest metrics are resent, since a crashed agent may not have written them. Writing takes
-only about 0.2 s, but a restarted agent receives the whole backlog at once."""
+less than a second, but a restarted agent receives the whole backlog at once."""
 MAX_LIFECYCLE_FRAMES = 4096
 """An agent that leaves this many frames unread counts as dead."""
 READ_BYTES = 65_536
@@ -128,7 +129,7 @@ class ControlLink:
         self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
         """What an agent that comes back must hear again, of the present generation."""
         self._writing = False
-        self._progress_due_s = 0.0
+        self._progress_sent_s = float("-inf")
         self._lost_s = time.monotonic()
         self.dropped_metrics = 0
         if hello is not None:
@@ -155,16 +156,15 @@ class ControlLink:
             self._wake.notify()
 
     def progress(self, position: Position, records: Sequence[MetricRecord] = ()) -> None:
-        """Report the worker's position; sent at the next 100 ms mark. Costs a lock and an
-        append."""
+        """Report the worker's position, with the next frame that is due. Costs a lock and an append."""
         with self._wake:
             records, self._retold = (*self._retold, *records), ()
-            idle = self._position is None
+            is_sooner = self._position is None or (bool(records) and not self._metrics)
             self._position = position
             for record in records:
                 self.dropped_metrics += len(self._metrics) == MAX_PENDING_METRICS
                 self._metrics.append(record)
-            if idle:
+            if is_sooner:
                 self._wake.notify()
 
     def retell(self, records: Sequence[MetricRecord]) -> None:
@@ -258,12 +258,12 @@ class ControlLink:
         with self._wake:
             while not self._lifecycle or not self._connected:
                 now_s = time.monotonic()
-                due_s = self._progress_due_s if self._position is not None else pulse_s
+                due_s = self._progress_due_s() if self._position is not None else pulse_s
                 if not self._connected:
                     self._wake.wait()
                 elif self._position is not None and now_s >= due_s:
                     self._gather_progress()
-                    self._progress_due_s = now_s + PROGRESS_INTERVAL_S
+                    self._progress_sent_s = now_s
                 elif now_s >= pulse_s:
                     self._pulse()
                     pulse_s = now_s + PULSE_S
@@ -273,6 +273,11 @@ class ControlLink:
             self._lifecycle.clear()
             self._writing = True
             return messages
+
+    def _progress_due_s(self) -> float:
+        """Metrics may be followed live. A position alone only goes into the agent's next report."""
+        interval_s = PROGRESS_INTERVAL_S if self._metrics else POSITION_INTERVAL_S
+        return self._progress_sent_s + interval_s
 
     def _note_sent(self, messages: list[FromWorker]) -> None:
         """Remember what was sent. The lock is held."""

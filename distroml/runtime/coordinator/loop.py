@@ -48,7 +48,7 @@ from distroml.runtime.wakeups import wait_and_clear
 
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
-STEADY_TURNS = 2
+STEADY_TURNS = 4
 """The pause is this many times as long while all ``is_steady``, and on nodes that do not lead."""
 PAUSE_PER_TURN = 3.0
 """Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter

@@ -36,11 +36,12 @@ from distroml.runtime.history.sync import (
     Records,
     Span,
 )
+from distroml.runtime.history.writeback import EAGER_S
 from distroml.runtime.wakeups import wait_and_clear
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.3
+TICK_S = 0.4
 COMPARE_EVERY_S = 2.0
 """Time between comparisons of digests with each peer."""
 RECENT_JOBS = 16
@@ -114,6 +115,7 @@ class HistoryReplicator:
         )
         self._next_compare = 0.0
         self._rotation = 0
+        self._readers_told_until: dict[str, float] = {}
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         store.listen(self._on_written)
@@ -286,12 +288,25 @@ class HistoryReplicator:
             self._store.expect_readers()
         self._pulls.take(peer, message)
         self._pulls.pump()
+        if message.number == 0:
+            self._tell_of_readers(peer, message)
+
+    def _tell_of_readers(self, origin: str, pushed: Records) -> None:
+        """A node that is asked for heads stops collecting its metrics for ``EAGER_S``, so readers here get them live."""
+        now = self._clock()
+        if now < self._readers_told_until.get(origin, now):
+            return
+        keys = (chunk.span.key for chunk in pushed.chunks)
+        if followed := tuple(key for key in keys if self._store.is_followed(key.job_id)):
+            self._readers_told_until[origin] = now + EAGER_S / 2
+            self._send(origin, AskHeadsOf(followed))
 
     # --- links -------------------------------------------------------------------------------------------------
 
     def _on_link(self, peer: str, up: bool) -> None:
         self._pulls.link_changed(peer)
         self._catching_up.link_changed(peer)
+        self._readers_told_until.pop(peer, None)
         if up:
             self._next_compare = 0.0
             self._wake.set()

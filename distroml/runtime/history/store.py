@@ -110,7 +110,7 @@ class HistoryStore:
             self._writeback.pending_bytes += stream.accept(first_seq, records)
             stream.local = local
             is_series = key.kind == "metrics" and stream.written > 0
-            is_awaited = not is_series or self._subscriptions.follow(key.job_id)
+            is_awaited = not is_series or self.is_followed(key.job_id)
             self._writeback.mark(stream, is_awaited=is_awaited)
         return stream.accepted
 
@@ -328,6 +328,10 @@ class HistoryStore:
     def unsubscribe(self, subscription: Subscription) -> None:
         """End a subscription; harmless if it has ended."""
         self._subscriptions.end(subscription)
+
+    def is_followed(self, job_id: str) -> bool:
+        """Whether a subscription is about this job."""
+        return self._subscriptions.follow(job_id)
 
     def listen(self, listener: Callable[[Written, bool], None]) -> None:
         """Call ``listener(written, local)`` for all that is written, of any job; it must not wait."""

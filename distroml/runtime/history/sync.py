@@ -97,7 +97,7 @@ class Records(Struct, frozen=True, array_like=True, tag=5):
 
 
 class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
-    """A request for the receiver's heads of these streams, which the sender originates."""
+    """A request for the receiver's heads of these streams. The receiver also writes what it has pending."""
 
     keys: Annotated[tuple[StreamKey, ...], Meta(max_length=MAX_SPANS)]
 

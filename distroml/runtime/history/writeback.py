@@ -28,9 +28,9 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 """Pause after the disk refused a write."""
-PATIENCE = 4
-"""Records that nobody waits for may wait this many times ``flush_s``: a write costs the same for one step and for many."""
-EAGER_S = 0.5
+PATIENCE = 12
+"""Writes of records that nobody waits for are this many times ``flush_s`` apart: one costs the same for one step and for many."""
+EAGER_S = 1.0
 """For how long all records count as awaited after a sign of readers."""
 
 
@@ -66,6 +66,8 @@ class Writeback:
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._eager_until_s = 0.0
+        self._written_s = 0.0
+        """When the last write began, by the loop's clock."""
         self._idle = asyncio.Event()
         self._idle.set()
         self._thread: ThreadPoolExecutor | None = None
@@ -153,7 +155,8 @@ class Writeback:
         if not is_awaited and time.monotonic() >= self._eager_until_s:
             if self._timer is not None:
                 return
-            wait_s = aligned_s(PATIENCE * wait_s, now_s)
+            written_s = self._written_s
+            wait_s = max(wait_s, written_s + aligned_s(PATIENCE * wait_s, written_s) - now_s)
         if self._timer is None or now_s + wait_s < self._timer.when():
             self._cancel_timer()
             self._timer = loop.call_at(now_s + wait_s, self._due.set)
@@ -174,6 +177,7 @@ class Writeback:
             self._cancel_timer()
             batch, doomed = self._take(), self._take_doomed()
             loop = asyncio.get_running_loop()
+            self._written_s = loop.time()
             write = loop.run_in_executor(self._thread, _write, batch, doomed)
             try:
                 failed = await asyncio.shield(write)

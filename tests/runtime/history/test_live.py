@@ -11,8 +11,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from distroml.consensus.frames import Address
 from distroml.consensus.peers import PeerLinks
+from distroml.runtime.history import writeback
 from distroml.runtime.history.copying import HistoryReplicator, Links
 from distroml.runtime.history.following import follow
 from distroml.runtime.history.limits import HistoryLimits
@@ -126,4 +129,25 @@ async def test_two_nodes_over_real_links(
         await until(lambda: other.store.heads(JOB).get(key(0)) == 600, "b has what it missed")
     finally:
         await one.close()
+        await other.close()
+
+
+async def test_metrics_are_not_held_back_from_a_reader_at_another_node(
+    tmp_path: Path, unused_tcp_port_factory: Callable[[], int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writeback, "PATIENCE", 1e9)
+    monkeypatch.setattr(writeback, "EAGER_S", 1e9)
+    ports = {name: unused_tcp_port_factory() for name in "ab"}
+    origin, other = (LiveNode(tmp_path, name, ports, 1) for name in "ab")
+    await origin.start()
+    await other.start()
+    try:
+        await until(lambda: origin.peer_links.connected("b"), "the link is up")
+        follower = follow(other.store, JOB, from_now=True, kinds=("metrics",))
+        async with asyncio.timeout(LIMIT_S):
+            for seq in range(3):
+                origin.store.append(key(kind="metrics"), seq, lines(seq, seq + 1))
+                assert (await anext(follower)).seq == seq
+    finally:
+        await origin.close()
         await other.close()
