@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from chaos.scripts import witness
+from distroml.runtime.worker import next_worker
 
 MARK = "CHAOS_RUN"
 """Variable that every process of a run inherits; its value names the harness, see ``own_mark``."""
@@ -142,7 +143,7 @@ def _look(pid: int) -> Process | None:
 
 def _role(command: list[str], name: str) -> Role:
     """By the command line and by the name that a worker or a script gives itself."""
-    if any(part.endswith(".forkserver") for part in command):
+    if any(part.endswith(".forkserver") for part in command) and name != next_worker.NAME:
         return Role.WORKER if name.startswith("dml-") else Role.FORKSERVER
     if any(part in ("chaos.under_test.node", "distroml.node") for part in command):
         return Role.AGENT

@@ -7,7 +7,6 @@ is free, or before Linux 6.1.
 
 from __future__ import annotations
 
-import ctypes
 import mmap
 import os
 import re
@@ -16,6 +15,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
+
+from distroml.host.memory_advice import COLLAPSE, POPULATE_READ, advise, libc
 
 MALLOC_TUNABLES: Final = ":".join(
     (
@@ -34,7 +35,6 @@ _MAPPING: Final = re.compile(
     re.MULTILINE,
 )
 _PROT_NONE, _MAP_FIXED, _MAP_FAILED = 0, 0x10, -1
-_MADV_POPULATE_READ, _MADV_COLLAPSE = 22, 25
 
 
 @cache
@@ -53,7 +53,7 @@ def collapse_own_memory() -> None:
     """Move this process's data into huge pages, so that a fork copies few page table entries and a child's exit frees few."""
     if page_bytes():
         for address, size_bytes in dense_mappings(Path("/proc/self/smaps").read_text()):
-            _libc().madvise(address, size_bytes, _MADV_COLLAPSE)
+            advise(address, size_bytes, COLLAPSE)
 
 
 def dense_mappings(smaps: str) -> Iterator[tuple[int, int]]:
@@ -76,30 +76,19 @@ def collapse_file(descriptor: int) -> None:
     with suppress(OSError):
         for offset in range(0, size_bytes, page):
             os.posix_fallocate(descriptor, offset, 1)  # a range without any page is not collapsed
-    libc, private = _libc(), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+    private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
     # The file has to be mapped at a multiple of the huge page size.
-    room = libc.mmap(None, size_bytes + page, _PROT_NONE, private, -1, 0)
+    room = libc().mmap(None, size_bytes + page, _PROT_NONE, private, -1, 0)
     if room == _MAP_FAILED:
         return
     aligned, access = room + -room % page, mmap.PROT_READ | mmap.PROT_WRITE
     shared = mmap.MAP_SHARED | _MAP_FIXED
-    if libc.mmap(aligned, size_bytes, access, shared, descriptor, 0) == aligned:
-        libc.madvise(aligned, size_bytes, _MADV_COLLAPSE)
-    libc.munmap(room, size_bytes + page)
+    if libc().mmap(aligned, size_bytes, access, shared, descriptor, 0) == aligned:
+        advise(aligned, size_bytes, COLLAPSE)
+    libc().munmap(room, size_bytes + page)
 
 
 def populate(address: int, size_bytes: int) -> None:
     """Enter all pages of a shared mapping into the page table at once, and not with a fault for each."""
     before = address % mmap.PAGESIZE
-    _libc().madvise(address - before, before + size_bytes, _MADV_POPULATE_READ)
-
-
-@cache
-def _libc() -> ctypes.CDLL:
-    libc = ctypes.CDLL(None)
-    span = (ctypes.c_void_p, ctypes.c_size_t)
-    libc.madvise.argtypes = [*span, ctypes.c_int]
-    libc.munmap.argtypes = span
-    libc.mmap.argtypes = [*span, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-    libc.mmap.restype = ctypes.c_ssize_t
-    return libc
+    advise(address - before, before + size_bytes, POPULATE_READ)

@@ -8,6 +8,7 @@ import faulthandler
 import os
 import signal
 import socket
+from collections.abc import Collection
 from os import _exit  # the user's code may replace os._exit
 from pathlib import Path
 from typing import NoReturn
@@ -32,21 +33,13 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
     """In the child: cut every tie to the forkserver but ``heir``, then live the worker's life as the user's program."""
     code = CRASHED_EXIT
     try:
-        os.setpgid(0, 0)
-        _die_with(parent)
-        signal.set_wakeup_fd(-1)
-        for number in (signal.SIGCHLD, signal.SIGTERM):
-            signal.signal(number, signal.SIG_DFL)
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        # An abort shuts sockets down that a thread of Gloo may be about to write to; that must not
-        # kill the process.
-        signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+        leave_forkserver(parent)
         _redirect(log, heir.fileno())
         spawn = _unsealed(spawn)
         _confine(spawn.plan, parent)
         os.environ.update(spawn.env)
         OWN_SECRETS.add(spawn.plan.secrets.values())
-        _set_name(spawn.plan)
+        set_name(f"dml-{spawn.plan.worker}")  # not by its rank, which may change
         faulthandler.enable(log)
         code = _live(spawn.plan, heir)
     except SystemExit as end:  # of a process that the user's code forked
@@ -56,6 +49,32 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
     finally:
         # Not sys.exit: threads of Gloo may be blocked, and the program has been ended in order.
         _exit(code)
+
+
+def leave_forkserver(parent: int) -> None:
+    """A process group and signals of its own; it still ends with the forkserver."""
+    os.setpgid(0, 0)
+    _die_with(parent)
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # An abort shuts sockets down that a thread of Gloo may be about to write to; that must not
+    # kill the process.
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+
+
+def close_inherited(but_for: Collection[int]) -> None:
+    """Close all other descriptors above the standard streams."""
+    for name in os.listdir("/proc/self/fd"):
+        if int(name) > 2 and int(name) not in but_for:
+            with contextlib.suppress(OSError):
+                os.close(int(name))
+
+
+def set_name(name: str) -> None:
+    """What ``ps`` shows: at most 15 bytes."""
+    ctypes.CDLL(None).prctl(PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
 def _unsealed(spawn: Spawn) -> Spawn:
@@ -98,15 +117,6 @@ def _redirect(log: int, heir: int) -> None:
     os.dup2(nothing, 0)
     os.dup2(log, 1)
     os.dup2(log, 2)
-    for name in os.listdir("/proc/self/fd"):
-        if int(name) > 2 and int(name) not in (log, heir):
-            with contextlib.suppress(OSError):
-                os.close(int(name))
+    close_inherited(but_for=(log, heir))
     console.attach(log)
     program.open_streams()
-
-
-def _set_name(plan: WorkerPlan) -> None:
-    """What ``ps`` shows: at most 15 bytes. Its rank may change, so the process is named by its serial."""
-    name = f"dml-{plan.worker}".encode()[:15]
-    ctypes.CDLL(None).prctl(PR_SET_NAME, name, 0, 0, 0)

@@ -41,11 +41,14 @@ from distroml.runtime.control.forkserver_messages import (
 from distroml.runtime.control.last_words import LastWords
 from distroml.runtime.control.messages import AGENT_GRACE_S, FrameReader, encode_frame
 from distroml.runtime.worker.forked import become_worker
+from distroml.runtime.worker.next_worker import NextWorker
 from distroml.runtime.worker.preloading import preload, why_unfit
 
 READ_BYTES = 65_536
 MAX_WORKERS = 1024
 MAX_UNSENT_FRAMES = 16_384
+FORK_AHEAD_AFTER_S = 0.4
+"""The ``NextWorker`` is forked this long after a spawn, when that worker has done its first step."""
 LOG_MODE = 0o600
 """What a worker prints is masked only when it is read."""
 
@@ -73,6 +76,8 @@ class Forkserver:
         self._unsent: deque[bytes] = deque()
         self._workers: dict[int, Running] = {}
         self._last_words: dict[int, LastWords] = {}
+        self._next: NextWorker | None = None
+        self._fork_ahead_s: float | None = time.monotonic()
         self._orphaned_s: float | None = None
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -89,7 +94,8 @@ class Forkserver:
         assert self._agent is not None  # it has not been served yet
         self._serve(self._agent)
         while True:
-            for key, events in self._selector.select(self._patience_s()):
+            waits_s = [one for one in (self._patience_s(), self._fork_ahead()) if one is not None]
+            for key, events in self._selector.select(min(waits_s, default=None)):
                 if key.fileobj == self._wake_read:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, READ_BYTES)
@@ -239,6 +245,13 @@ class Forkserver:
         self._send(Spawned(run_id=run_id, worker=worker, pid=pid))
 
     def _fork(self, spawn: Spawn, log: int) -> int:
+        waiting, self._next = self._next, None
+        self._fork_ahead_s = time.monotonic() + FORK_AHEAD_AFTER_S
+        if waiting is not None:
+            if waiting.takes(spawn, log):
+                self._last_words[waiting.pid] = waiting.last_words
+                return waiting.pid
+            waiting.end()
         last_words = LastWords()
         with last_words.channel as heir:
             pid = os.fork()
@@ -247,12 +260,27 @@ class Forkserver:
         self._last_words[pid] = last_words
         return pid
 
+    def _fork_ahead(self) -> float | None:
+        """Fork the next worker if that is due; otherwise the seconds until it is."""
+        if self._fork_ahead_s is None:
+            return None
+        if (left_s := self._fork_ahead_s - time.monotonic()) > 0:
+            return left_s
+        self._fork_ahead_s = None
+        with contextlib.suppress(OSError):  # the next spawn tries again, and tells the agent
+            self._next = NextWorker(example=next(reversed(self._workers), None))
+        return None
+
     def _reap(self) -> None:
-        while self._workers:
+        while self._workers or self._next:
             ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             if ended is None:
-                return
+                break
             pid = ended.si_pid
+            if self._next is not None and pid == self._next.pid:
+                self._next.end()
+                self._next = None
+                continue
             # What the worker started itself ends with it; before reaping, while the id is still its own.
             _kill_group(pid)
             _, status = os.waitpid(pid, 0)
@@ -262,7 +290,7 @@ class Forkserver:
             if self._agent is None:  # the next one has to learn who that was
                 self._unsent.append(encode_frame(worker))
             self._send(Exited(pid=pid, status=os.waitstatus_to_exitcode(status)))
-        if self._agent is None:
+        if self._agent is None and not self._workers:
             self._end()  # nothing is left that another agent could go on with
 
 
@@ -309,6 +337,7 @@ def main() -> NoReturn:
     with contextlib.suppress(PermissionError):
         os.setsid()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.disable()  # collections would take a sixth of the time of the imports
     try:
         torch_warning = preload()
     except BaseException as error:
@@ -317,6 +346,7 @@ def main() -> NoReturn:
         raise
     gc.collect()
     gc.freeze()  # keeps the collector from touching, and so copying, the pages shared with workers
+    gc.enable()
     if _is_gone(agent):
         sys.exit(0)  # a new agent has its own forkserver by now, which owns the socket
     listener = _listen(given.listen) if given.listen else None

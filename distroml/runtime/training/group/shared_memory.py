@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 from contextlib import suppress
 
 import torch
@@ -23,6 +24,8 @@ TOKEN_BYTES = 16
 HEADER_BYTES = 4096
 """Before the memory itself: the token by which a piece is known. A whole page, so that the rest is aligned."""
 
+_has_shared = threading.Event()
+
 
 def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     """``size_bytes`` of memory of each rank, as uint8 in rank order; None where they cannot share any.
@@ -34,7 +37,11 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     """
     token = secrets.token_bytes(TOKEN_BYTES)
     descriptor = _make(token, size_bytes)
+    # A rank that has shared before most likely will again, and has the time: it waits for a new one below.
+    is_early = _has_shared.is_set()
     try:
+        if is_early and descriptor is not None:
+            huge_pages.collapse_file(descriptor)
         told = torch.zeros(2 + TOKEN_BYTES, dtype=torch.int64)
         told[0], told[1] = os.getpid(), -1 if descriptor is None else descriptor
         told[2:] = torch.tensor(list(token))
@@ -43,7 +50,9 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
         # The descriptor stays open until all have looked.
         is_shared = bool(group.all_gather(torch.tensor([len(found) == len(pieces)])).all())
         if is_shared and descriptor is not None:
-            huge_pages.collapse_file(descriptor)
+            _has_shared.set()
+            if not is_early:
+                huge_pages.collapse_file(descriptor)
             huge_pages.populate(found[group.rank].data_ptr(), size_bytes)
     finally:
         if descriptor is not None:
