@@ -56,7 +56,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=turn)
 
 
+def pytest_collection() -> None:
+    gc.disable()  # all that is imported stays
+
+
 def pytest_collection_finish() -> None:
+    gc.enable()
     gc.freeze()  # with torch and all tests imported, each full collection would take half a second
     if torch := sys.modules.get("torch"):
         torch.set_num_threads(1)  # as in a worker; idle threads would spin while other tests run

@@ -171,6 +171,20 @@ def test_it_imports_ahead_but_not_past_a_variable_that_the_script_sets(scene, ca
     assert capfd.readouterr().out == first == "early None\nown None\ntuned set\n"
 
 
+@pytest.mark.parametrize(("library", "threshold"), [("", 123), ("gc.set_threshold(456)", 456)])
+def test_imports_ahead_leave_the_garbage_collector_as_it_would_be(scene, capfd, library, threshold):
+    (scene.site / "early.py").write_text(f"import gc; {library}")
+    source = """
+        import gc, os
+        gc.set_threshold(123)
+        os.environ['MASTER_ADDR']
+        import early
+        print(gc.get_threshold()[0])
+        """
+    scene.run(scene.standing_by(source, after=source))
+    assert capfd.readouterr().out == f"{threshold}\n" * 2
+
+
 def test_it_keeps_up_with_what_the_running_script_imports_later(scene):
     (scene.site / "late.py").write_text("print('imported')")
     running = scene.program(

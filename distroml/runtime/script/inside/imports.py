@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import importlib
 import importlib.util
 import os
@@ -17,7 +18,7 @@ from . import callers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from importlib.machinery import ModuleSpec
     from types import ModuleType
     from typing import Any
@@ -80,7 +81,8 @@ class Imports:
                     Exception
                 ):  # it failed there too, or will say so in its turn
                     if self._may_run_ahead(name, stage):
-                        importlib.import_module(name)
+                        with _without_collections():
+                            importlib.import_module(name)
 
     def set_variables(self, variables: dict[str, str]) -> None:
         """Set variables that the script does not set itself."""
@@ -126,9 +128,22 @@ class _Hooked:
 
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
-        self._loader.exec_module(module)
+        with _without_collections():
+            self._loader.exec_module(module)
         for hook in self._hooks:
             hook(module)
+
+
+@contextlib.contextmanager
+def _without_collections() -> Iterator[None]:
+    """A large library makes a million objects that stay; collecting among them takes a sixth of the time of its import."""
+    before = gc.get_threshold()
+    gc.set_threshold(0)
+    try:
+        yield
+    finally:
+        if gc.get_threshold()[0] == 0:  # else the library has set its own
+            gc.set_threshold(*before)
 
 
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:

@@ -59,6 +59,7 @@ class Rank:
         """Completed steps, where the script's loop knows them (``distroml.elastic``)."""
 
     def watch(self, imports: Imports) -> None:
+        imports.after("torch", lambda _: None)  # what has a hook is imported without collections
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
         imports.after(
