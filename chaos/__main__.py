@@ -33,6 +33,7 @@ SHORTEST_S, LONGEST_S = 5.0, 24 * 3600.0
 SOAK_RUN_S = 90.0
 MAX_HOURS = 24 * 14
 SHOWN_VIOLATIONS = 20
+FRESH = "fresh"
 _UNUSABLE = (
     CannotStart,
     NetworkUnusable,
@@ -83,7 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     _common(
         one, scripts=",".join(name for name in SCRIPTS if name not in WITH_TORCH), dataset=False
     )
-    one.add_argument("--seed", type=int, help="of schedule and clients (default: a fresh one, printed)")  # fmt: skip
+    one.add_argument("--seed", type=_seeds, default=FRESH, help=f"of schedule and clients; several, such as 7,{FRESH}, are played in turn and share the undisturbed jobs (default: a fresh one, printed)")  # fmt: skip
     one.add_argument("--duration", type=_duration, default=120.0, metavar="S", help="of the faults, s (default: 120)")  # fmt: skip
     one.set_defaults(do=_run)
 
@@ -134,14 +135,18 @@ def _keep(parser: argparse.ArgumentParser) -> None:
 
 def _run(given: argparse.Namespace) -> int:
     kinds = asyncio.run(_usable(given))
-    seed = _fresh_seed() if given.seed is None else given.seed
-    plan = _plan(given, seed, kinds)
-    return _play(plan, given.keep, f"seed-{seed}")
+    references: list[JobEnded] = []
+    for seed in given.seed:
+        name = f"seed-{seed}"
+        keep = given.keep / name if given.keep and len(given.seed) > 1 else given.keep
+        if (status := _play(_plan(given, seed, kinds), keep, name, references)) != HELD:
+            return status
+    return HELD
 
 
 def _replay(given: argparse.Namespace) -> int:
     plan = run.read_plan(given.folder)
-    return _play(plan, given.keep, f"seed-{plan.schedule.seed}-again")
+    return _play(plan, given.keep, f"seed-{plan.schedule.seed}-again", [])
 
 
 def _plan(given: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Plan:
@@ -251,14 +256,16 @@ async def _usable(given: argparse.Namespace) -> tuple[Kind, ...]:
     return usable
 
 
-def _play(plan: run.Plan, keep: Path | None, name: str) -> int:
+def _play(plan: run.Plan, keep: Path | None, name: str, references: list[JobEnded]) -> int:
+    """``references`` are taken over, and replaced by those of this run."""
     print(plan.schedule, flush=True)
     folder = keep or _folder(None, name)
     try:
-        result = asyncio.run(run.run(plan, folder))
+        result = asyncio.run(run.run(plan, folder, references))
     except BaseException:
         print(f"what there is of the run is in {folder}", file=sys.stderr)
         raise
+    references[:] = run.references_in(folder)
     tally = Tally()
     tally.add(plan.schedule.seed, read_history(folder), result.violations)
     for missed in result.missed:
@@ -286,6 +293,15 @@ def _folder(keep: Path | None, name: str) -> Path:
 
 def _fresh_seed() -> int:
     return random.SystemRandom().randrange(10**6)
+
+
+def _seeds(text: str) -> list[int]:
+    try:
+        return [_fresh_seed() if one == FRESH else int(one) for one in text.split(",")]
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} must be whole numbers or '{FRESH}', separated by commas"
+        ) from None
 
 
 def _between(text: str, low: float, high: float, unit: str) -> float:

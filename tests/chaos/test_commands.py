@@ -71,6 +71,7 @@ def test_what_cannot_be_run_is_told(
     [
         ["run", "--duration", "1"],
         ["run", "--nodes", "4"],
+        ["run", "--seed", "7,new"],
         ["run", "--scripts", "plain,other"],
         ["soak", "--hours", "nan"],
         [],
