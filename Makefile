@@ -5,7 +5,12 @@
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
 
-PYTHON ?= python3
+# pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in
+# its place, if that has the same version and can make environments.
+SYSTEM_PYTHON := /usr/bin/python3
+VERSION_OF = $(1) -c 'import ensurepip, sys; print(sys.version_info[:2])' 2>&1
+PYTHON ?= $(shell python3 -m sysconfig 2>&1 | grep -q -e --enable-optimizations \
+  || [ "$$($(call VERSION_OF,python3))" != "$$($(call VERSION_OF,$(SYSTEM_PYTHON)))" ] && echo python3 || echo $(SYSTEM_PYTHON))
 VENV ?= .venv
 ARGS ?=
 # Many tests wait, so three processes keep two cores busy.
@@ -55,8 +60,7 @@ test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kube
 
 test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
 	@$(BIN)/python -m chaos mutants --short
-	@$(BIN)/python -m chaos run --seed 7 --duration 60
-	@$(BIN)/python -m chaos run --duration 60
+	@$(BIN)/python -m chaos run --seed 7,fresh --duration 60
 
 check: $(STAMP) ## lint, format, types and import rules
 	@$(BIN)/ruff check .
@@ -154,7 +158,7 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "DistroML needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V). Name another: make PYTHON=python3.12" >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { \
-	  echo "Making $(VENV) with $$($(PYTHON) -V) ..."; \
+	  echo "Making $(VENV) with $$($(PYTHON) -V) ($$(command -v $(PYTHON))) ..."; \
 	  $(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
 	    echo "(no ensurepip here; trying the pip that is installed)"; \
 	    $(PYTHON) -m venv --clear --without-pip $(VENV) \

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.versions import unpack
+
 ROOT = Path(__file__).parent.parent
 PINNED = dict(
     line.split("==")
@@ -66,7 +68,7 @@ def test_what_is_published_is_the_package_with_its_licence_and_nothing_else(tmp_
     shutil.copytree(ROOT, tree, ignore=unwanted, symlinks=True)
     sdist = _built("sdist", tree, tmp_path / "sdist")
     with tarfile.open(sdist) as archive:
-        archive.extractall(tmp_path, filter="data")
+        unpack(archive, tmp_path)
     unpacked = tmp_path / sdist.name.removesuffix(".tar.gz")
     assert {entry.name for entry in unpacked.iterdir()} == {
         "LICENSE", "MANIFEST.in", "PKG-INFO", "README.md", "distroml", "distroml.egg-info", "pyproject.toml", "setup.cfg",

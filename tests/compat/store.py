@@ -25,7 +25,7 @@ from msgspec import Struct
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 from tests.compat.memory import DATA, TEAM, of_datasets, of_team, remembered
-from tests.compat.versions import NotInClone, package_at
+from tests.compat.versions import NotInClone, package_at, unpack
 from tests.integration.jobs import until_checkpoint, until_status, until_step
 from tests.runtime.datasets.samples import FORMATS, write_dataset
 
@@ -77,7 +77,7 @@ def commit_of(archive: Path) -> str:
 def open_archive(path: Path, folder: Path) -> Known:
     """Put the nodes' data directories into ``folder``, as ``LocalCluster`` looks for them there."""
     with tarfile.open(path) as tar:
-        tar.extractall(folder, filter="data")
+        unpack(tar, folder)
     return msgspec.json.decode((folder / KNOWN).read_bytes(), type=Known)
 
 

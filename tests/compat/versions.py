@@ -107,8 +107,14 @@ def package_at(commit: str) -> Package:
     path = Path(tempfile.mkdtemp(prefix=f"distroml-{commit}-"))
     atexit.register(shutil.rmtree, path, ignore_errors=True)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        tar.extractall(path, filter="data")
+        unpack(tar, path)
     return Package(commit, path)
+
+
+def unpack(tar: tarfile.TarFile, folder: Path) -> None:
+    """With the filter for data where Python has it: from 3.11.4 on."""
+    tar.extraction_filter = getattr(tarfile, "data_filter", None)
+    tar.extractall(folder)
 
 
 @functools.cache
