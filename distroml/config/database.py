@@ -19,6 +19,7 @@ _CHOICES: Final = {
 }
 _PARAMETERS: Final = ("host", "port", "user", "sslrootcert", "sslcert", "sslkey", *_CHOICES)
 _PASSWORD: Final = re.compile(r"://.*:.*@|password=", re.IGNORECASE)
+_HOSTS_WITH_IPV6: Final = re.compile(r"(\w+://(?:[^/?]*@)?)([^/?@]*,\[[^/?@]*)([^?]*)\??(.*)")
 _FORM: Final = "write it as postgresql://USER@HOST:5432/DATABASE"
 
 
@@ -33,6 +34,15 @@ def check_database(settings: NodeSettings) -> None:
             "database_url needs asyncpg: pip install 'distroml[postgres]'.", field="database_url"
         )
     password_of(settings)
+
+
+def dsn_of(url: str) -> str:
+    """The URL as the driver can read it. Python's newer ``urlsplit`` refuses an IPv6 address behind another host, so such a list
+    becomes the parameter ``host``."""
+    if not (found := _HOSTS_WITH_IPV6.fullmatch(url)):
+        return url
+    start, hosts, path, query = found.groups()
+    return f"{start}{path}?{query}{'&' * bool(query)}host={hosts}"
 
 
 def password_of(settings: NodeSettings) -> str:
@@ -51,7 +61,7 @@ def password_of(settings: NodeSettings) -> str:
 
 def key_file_of(settings: NodeSettings) -> str:
     """The file of the private key with which the node signs in; empty without one."""
-    return dict(parse_qsl(urlsplit(settings.database_url).query)).get("sslkey", "")
+    return dict(parse_qsl(urlsplit(dsn_of(settings.database_url)).query)).get("sslkey", "")
 
 
 def _problem_with(url: str) -> str:
@@ -60,10 +70,12 @@ def _problem_with(url: str) -> str:
     if _PASSWORD.search(url):
         return "has a password, which others could see; put it in a file and name that with --database-password-file"
     try:
-        parts = urlsplit(url)
+        parts = urlsplit(dsn_of(url))
         parameters = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=True))
-        hosts = [urlsplit(f"//{one}") for one in parts.netloc.rpartition("@")[2].split(",")]
-        has_host = all(one.port != 0 and one.hostname for one in hosts) or "host" in parameters
+        listed = found[2] if (found := _HOSTS_WITH_IPV6.fullmatch(url)) else parts.netloc
+        hosts = [urlsplit(f"//{one}") for one in listed.rpartition("@")[2].split(",")]
+        has_host = all(one.port != 0 and one.hostname for one in hosts)
+        has_host = has_host or ("host" in parameters and not found)
     except ValueError:
         return f"has a wrong host, port or parameter; {_FORM}"
     if parts.scheme not in ("postgresql", "postgres") or not has_host or not parts.path[1:]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from distroml import levels
 from distroml.commands.cluster import IdentifyCluster
 from distroml.config.checked import NodeConfig
-from distroml.config.database import password_of
+from distroml.config.database import dsn_of, password_of
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.replica import Replica
 from distroml.errors import DistroMLError
@@ -43,7 +43,7 @@ class NodeArchive:
     ) -> None:
         settings = config.settings
         database = partial(
-            Database, settings.database_url, partial(password_of, settings), config.name
+            Database, dsn_of(settings.database_url), partial(password_of, settings), config.name
         )
         self._replica, self._proposer = replica, proposer
         self.writes = config.name in config.voters

@@ -1,9 +1,12 @@
 """The settings that name a database."""
 
+import asyncio
+
+import asyncpg
 import pytest
 
 from distroml.config.checked import load
-from distroml.config.database import key_file_of, password_of
+from distroml.config.database import dsn_of, key_file_of, password_of
 from distroml.errors import ConfigError
 
 URL = "postgresql://distroml@db.example:5432/runs"
@@ -18,6 +21,19 @@ def settings(directory, url, *flags):
 )
 def test_usual_urls_are_taken(tmp_path, url):
     assert settings(tmp_path, url).database_url == url
+
+
+async def test_the_driver_tries_each_host_of_a_list_with_an_ipv6_address(monkeypatch):
+    tried = []
+
+    async def refuse(protocol, host, port, **_):
+        tried.append((host, port))
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", refuse)
+    with pytest.raises(ConnectionRefusedError):
+        await asyncpg.connect(dsn_of("postgres://me@a:1,[::1]:2/runs?sslmode=disable"))
+    assert tried == [("a", 1), ("::1", 2)]
 
 
 @pytest.mark.parametrize(
