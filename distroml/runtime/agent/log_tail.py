@@ -19,7 +19,7 @@ from pathlib import Path
 
 from distroml.runtime.control.masking import Mask
 
-MAX_READ_BYTES = 256 * 1024
+MAX_READ_BYTES = 512 * 1024
 """Most that one poll takes, so that a chatty worker cannot hold up the event loop."""
 MAX_BEHIND_BYTES = 8 * 1024 * 1024
 """A reader that is further behind skips ahead: a worker that writes faster than we read must not

@@ -110,7 +110,8 @@ class HistoryStore:
             self._writeback.pending_bytes += stream.accept(first_seq, records)
             stream.local = local
             is_series = key.kind == "metrics" and stream.written > 0
-            is_awaited = not is_series or self.is_followed(key.job_id)
+            # The origin of a copy has collected its records already.
+            is_awaited = not (local and is_series) or self.is_followed(key.job_id)
             self._writeback.mark(stream, is_awaited=is_awaited)
         return stream.accepted
 

@@ -66,6 +66,8 @@ class Writeback:
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._eager_until_s = 0.0
+        self._is_collecting = False
+        """Whether the next write may be more than ``flush_s`` away."""
         self._written_s = 0.0
         """When the last write began, by the loop's clock."""
         self._idle = asyncio.Event()
@@ -124,10 +126,10 @@ class Writeback:
             self._due.set()
 
     def expect_readers(self) -> None:
-        """Treat pending records, and those that come soon, as awaited."""
+        """Write the records that are being collected, and treat those that come soon as awaited."""
         self._eager_until_s = time.monotonic() + EAGER_S
-        if self._dirty:
-            self._awaken()
+        if self._dirty and self._is_collecting:
+            self._due.set()
 
     async def settled(self) -> None:
         """Return once everything accepted and doomed so far is dealt with."""
@@ -155,7 +157,7 @@ class Writeback:
         if not is_awaited and time.monotonic() >= self._eager_until_s:
             if self._timer is not None:
                 return
-            written_s = self._written_s
+            self._is_collecting, written_s = True, self._written_s
             wait_s = max(wait_s, written_s + aligned_s(PATIENCE * wait_s, written_s) - now_s)
         if self._timer is None or now_s + wait_s < self._timer.when():
             self._cancel_timer()
@@ -177,7 +179,7 @@ class Writeback:
             self._cancel_timer()
             batch, doomed = self._take(), self._take_doomed()
             loop = asyncio.get_running_loop()
-            self._written_s = loop.time()
+            self._written_s, self._is_collecting = loop.time(), False
             write = loop.run_in_executor(self._thread, _write, batch, doomed)
             try:
                 failed = await asyncio.shield(write)

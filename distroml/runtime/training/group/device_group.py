@@ -54,6 +54,7 @@ class DeviceGroup(Group):
         Raises:
             CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
         """
+        torch_compat.require(torch_compat.Part.GPUS)
         built = threading.Event()
         failure: list[BaseException] = []
 
