@@ -3,14 +3,16 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
+.PHONY: help venv demo test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
 
-# pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in
-# its place, if that has the same version and can make environments.
+# pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
+# place, if that has the same version, can make environments, and has the headers that torch.compile needs.
 SYSTEM_PYTHON := /usr/bin/python3
-VERSION_OF = $(1) -c 'import ensurepip, sys; print(sys.version_info[:2])' 2>&1
-PYTHON ?= $(shell python3 -m sysconfig 2>&1 | grep -q -e --enable-optimizations \
-  || [ "$$($(call VERSION_OF,python3))" != "$$($(call VERSION_OF,$(SYSTEM_PYTHON)))" ] && echo python3 || echo $(SYSTEM_PYTHON))
+IS_COMPLETE := import ensurepip, os, sys, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
+PYTHON ?= $(shell version=$$(python3 -c 'import sys; print(sys.version_info[:2])' 2>/dev/null) \
+  && ! python3 -m sysconfig | grep -e --enable-optimizations >/dev/null \
+  && $(SYSTEM_PYTHON) -c '$(IS_COMPLETE); assert str(sys.version_info[:2]) == sys.argv[1]' "$$version" 2>/dev/null \
+  && echo $(SYSTEM_PYTHON) || echo python3)
 VENV ?= .venv
 ARGS ?=
 # Many tests wait, so three processes keep two cores busy.
@@ -43,7 +45,10 @@ venv: $(STAMP) ## make the environment in .venv with all pinned packages
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
 
-test: check $(FRAMEWORKS_STAMP) network-tools chromium ## checks, all tests in process, and one real case of each matrix
+test: $(FRAMEWORKS_STAMP) network-tools chromium ## checks, the tests in process, and one real case of each matrix
+	@$(MAKE) --no-print-directory --jobs=2 check test-quick
+
+test-quick: $(FRAMEWORKS_STAMP) ## the same without the checks
 	@$(PYTEST) --tier=quick
 
 # The deploy tests run in one of the JOBS processes, and the slow ones in the others. Chaos judges times, and has the machine to itself.

@@ -46,12 +46,12 @@ LONG = (
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Quick tests first: most mistakes then show within a minute."""
+    """The short files last: they fill the time that the long ones leave."""
     here = Path(__file__).parent
 
     def turn(item: pytest.Item) -> int:
         path = item.path.relative_to(here).as_posix()
-        return next((at for at, long in enumerate(LONG) if path.startswith(long)), -1)
+        return next((at for at, long in enumerate(LONG) if path.startswith(long)), len(LONG))
 
     items.sort(key=turn)
 
