@@ -87,7 +87,9 @@ def _momentary(data_dir: Path) -> list[Path]:
 
 def _shared_memory() -> set[Path]:
     """Without the directories of nodes that isolate projects, which those of a run never do."""
-    of_others = {path for path in _SHARED_MEMORY.glob("distroml-*") if path.is_dir()}
+    of_others = {
+        path for path in _SHARED_MEMORY.glob("distroml-" + "[0-9a-f]" * 16) if path.is_dir()
+    }
     return set(_SHARED_MEMORY.glob("*")) - of_others
 
 

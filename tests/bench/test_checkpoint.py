@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 SCALE = checkpoint.Scale(
     state_bytes=48 * checkpoint.MIB, rounds=1, ranks=(2,), commits=1, rate_s=0.5
 )
-OF_ONE_RANK = ("stall", "training", "compression", "restore")
+OF_ONE_RANK = ("stall", "compression", "restore")
 
 
 async def check(part: str, directory: Path) -> None:

@@ -23,6 +23,7 @@ from bench.compare.report import Row
 from bench.compare.saves_process import MOVED
 from bench.compare.sides import Side, Unusable, commits, prepare
 from bench.compare.stage import Figure, Setup, Stage, Turn, Values, cluster_of
+from bench.data.samples import Corpus
 from bench.processes import Broken
 from tests.compat.versions import FIRST, ROOT, need_package
 
@@ -290,3 +291,27 @@ def test_the_first_version_is_compared_for_real(
     assert [(len(row["base"]), len(row["checkout"])) for row in reads] == [(3, 3)] * 2
     assert code == (3 if any(row["verdict"]["outcome"] == "worse" for row in reads) else 0)
     assert f"than {FIRST}" in capsys.readouterr().out.splitlines()[-1]
+
+
+TINY = replace(
+    command.QUICK,
+    kills=1,
+    steps_s=0.2,
+    submit_s=0.1,
+    state_bytes=8 * 2**20,
+    corpus=Corpus(files=2, samples_per_file=512),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("part", ["recovery", "submit", "save", "data"])
+async def test_each_other_stage_measures_all_its_figures(part: str, tmp_path: Path) -> None:
+    (stage,) = (one for one in command.STAGES if one.figures[0].part == part)
+    (place := tmp_path / "stage").mkdir()
+    side = prepare("checkout", ROOT, tmp_path / "side")
+    setup = Setup(side=side, scale=TINY, parts=frozenset(command.PARTS), directory=place)
+    async with stage.start(setup) as turn:
+        values = await turn(0)
+    assert values.keys() == set(stage.figures)
+    assert all(value > 0 for figure, value in values.items() if figure.judged)

@@ -142,7 +142,7 @@ async def test_an_upgrade_that_is_not_declared_done_is_taken_back(stage: Stage) 
     await same_state(cluster)
 
 
-@pytest.mark.quick(AT_LEVEL_7)
+@pytest.mark.quick(AT_LEVEL_4)
 async def test_a_job_trains_through_an_upgrade_to_the_same_bits(stage: Stage) -> None:
     cluster = stage.cluster
     async with cluster.client(timeout_s=PATIENCE_S) as client:

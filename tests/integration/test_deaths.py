@@ -138,6 +138,7 @@ async def test_the_leader_dies(stage: Stage, point: str, after: bool) -> None:
     await _agent_dies(stage, await stage.cluster.leader(30.0), point, after=after)
 
 
+@pytest.mark.quick("apply-before")
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("point", OF_FOLLOWERS)
 async def test_a_follower_dies(stage: Stage, point: str, after: bool) -> None:
@@ -163,6 +164,7 @@ def _running(node: Any) -> Any:
     return ask
 
 
+@pytest.mark.quick("shard publish-after")
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("point", deaths.WORKER_POINTS)
 async def test_a_worker_dies(stage: Stage, point: str, after: bool) -> None:

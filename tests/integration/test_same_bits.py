@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import signal
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -12,7 +14,8 @@ import pytest
 import pytest_asyncio
 
 from distroml.local_cluster import LocalCluster
-from tests.integration.jobs import UNHURRIED
+from tests.integration.jobs import UNHURRIED, endless_spec, until_status, until_step
+from tests.runtime.agent.test_recovery_counts import MOST_LOG_ENTRIES
 from tests.soak.play import Bits, digits_job, outcome, play, reached, until_warm
 from tests.soak.schedules import Fault, Harm, draw
 from tests.warm.client import warm
@@ -76,6 +79,26 @@ async def test_faults_do_not_change_a_bit(
     )
     if len(schedule[0].ranks) < 4:
         assert all(incident["steps_lost"] == 0 for incident in played.incidents)
+
+
+@pytest.mark.quick
+async def test_a_recovery_takes_few_log_entries(cluster: LocalCluster) -> None:
+    spec = endless_spec(workers=2) | {"checkpointing": {"enabled": False}}
+    async with cluster.client(await cluster.leader()) as client:
+        job_id = (await client.submit(spec))["job_id"]
+        await until_status(cluster, client, job_id, "RUNNING")
+        job = await until_step(cluster, client, job_id, 3)
+        before = (await client.health())["applied_index"]
+        os.kill(job["workers"][1]["pid"], signal.SIGKILL)
+        await cluster.until(
+            lambda: client.incidents(job_id),
+            lambda answer: any(one["first_step_at"] for one in answer["incidents"]),
+            "the first step after the kill",
+        )
+        entries = (await client.health())["applied_index"] - before
+        await client.cancel(job_id)
+        await until_status(cluster, client, job_id, "CANCELLED")
+    assert entries <= MOST_LOG_ENTRIES.total()
 
 
 @pytest.mark.timeout(480)

@@ -23,7 +23,7 @@ from tests.warm.process import CHANNEL, NODES, TORCH, WORKERS, Request, python_p
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
 """Tells nodes that a test starts where the process with torch listens."""
-NODE_MODULE = "NODE_MODULE"
+NODE_VARIABLE = "NODE_MODULE"
 """Tells them which module is the node."""
 PADDING = "-" * 4096
 """Room for the command lines of what is forked."""
@@ -87,7 +87,7 @@ def warm(
 ) -> dict[str, Any]:
     """Arguments of a ``LocalCluster`` whose nodes and their forkservers are forked."""
     _fork_nodes()
-    added = {ADDRESS: name(), NODE_MODULE: module}
+    added = {ADDRESS: name(), NODE_VARIABLE: module}
     return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
 
 
@@ -96,7 +96,7 @@ def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
     (package,) = python_path(environ)
     compileall.compile_dir(package, quiet=1)  # or all nodes compile it, at the same time
     paths = os.pathsep.join([package, str(ROOT)])
-    added = {ADDRESS: _start(TORCH), NODE_MODULE: "distroml.node", "PYTHONPATH": paths}
+    added = {ADDRESS: _start(TORCH), NODE_VARIABLE: "distroml.node", "PYTHONPATH": paths}
     return {"module": _WARM_NODE, "environ": {**environ, **added}}
 
 

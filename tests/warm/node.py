@@ -7,7 +7,7 @@ import importlib
 import os
 from typing import Any
 
-from tests.warm.client import NODE_MODULE, Forked, fork
+from tests.warm.client import NODE_VARIABLE, Forked, fork
 
 
 class ForkedInLoop(Forked):
@@ -32,7 +32,7 @@ async def create_subprocess_exec(*command: str, **options: Any) -> Any:
 def main() -> None:
     """The process."""
     asyncio.create_subprocess_exec = create_subprocess_exec  # type: ignore[assignment]
-    importlib.import_module(os.environ[NODE_MODULE]).main()
+    importlib.import_module(os.environ[NODE_VARIABLE]).main()
 
 
 if __name__ == "__main__":

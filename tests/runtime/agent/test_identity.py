@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 from pathlib import Path
 
@@ -110,14 +111,16 @@ def test_what_the_operating_system_refuses_is_named(tmp_path: Path) -> None:
     assert "Is a directory" in refusal(tmp_path / "a")
 
 
-def test_a_directory_without_write_permission_is_named(tmp_path: Path) -> None:
-    tmp_path.chmod(0o500)
-    user = os.geteuid()
-    os.seteuid(user or NOBODY)  # root may write everywhere
-    try:
-        assert "Permission denied" in refusal(tmp_path)
-    finally:
-        os.seteuid(user)
+def test_a_directory_without_write_permission_is_named() -> None:
+    with tempfile.TemporaryDirectory() as place:  # other users cannot enter pytest's directories
+        os.chmod(place, 0o555)
+        user = os.geteuid()
+        os.seteuid(user or NOBODY)  # root may write everywhere
+        try:
+            assert os.listdir(place) == []
+            assert "Permission denied" in refusal(Path(place))
+        finally:
+            os.seteuid(user)
 
 
 def test_a_disk_that_takes_nothing_more_is_named(tmp_path: Path) -> None:

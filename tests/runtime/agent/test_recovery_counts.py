@@ -50,7 +50,7 @@ def check(counted: Counter[str], most: Counter[str]) -> None:
     assert counted.keys() == most.keys(), f"something is not counted any more:\n{listed}"
 
 
-def test_log_entries() -> None:
+def test_decisions() -> None:
     world = World({"a": 2, "b": 2, "c": 2})
     world.submit("job", workers=RANKS, steps=10_000, checkpointing=Checkpointing(enabled=False))
     world.run_until("job", JobStatus.RUNNING)

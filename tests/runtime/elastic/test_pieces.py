@@ -164,6 +164,7 @@ def trained(total: int, **options: Any) -> tuple[nn.Module, torch.optim.Optimize
     return model, optimizer
 
 
+@pytest.mark.quick
 def test_a_file_opens_with_any_strategy(tmp_path: Any) -> None:
     for total, strategy in enumerate(["zero", "data_parallel", "zero"], 1):
         model, optimizer = trained(total, strategy=strategy, save_to=tmp_path / "state")
@@ -172,6 +173,7 @@ def test_a_file_opens_with_any_strategy(tmp_path: Any) -> None:
         optimizer.state_dict()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -186,6 +188,7 @@ def test_bad_options(options: dict[str, Any], said: str) -> None:
         trained(1, **options)
 
 
+@pytest.mark.quick
 def test_an_object_may_still_be_registered_as_strategy(tmp_path: Any) -> None:
     trained(1, strategy={"explored": 3}, save_to=tmp_path / "state")
     restored: dict[str, int] = {}

@@ -141,6 +141,7 @@ def undisturbed(agent: AgentStub) -> dict[str, tuple[WorkerOutcome, dict[int, fl
     return found
 
 
+@pytest.mark.quick("mlp-0")
 @pytest.mark.parametrize("seed", range(SCHEDULES_PER_MODEL))
 @pytest.mark.parametrize("model", MODELS)
 def test_random_faults_change_nothing(
@@ -206,6 +207,7 @@ def test_killed_ranks_are_replaced_and_nothing_changes(
             )
 
 
+@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("model", MODELS)
 def test_the_world_shrinks_and_grows_and_nothing_changes(
     agent: AgentStub, undisturbed: Any, model: str

@@ -44,7 +44,7 @@ def test_a_lost_worker_changes_no_random_sample(agent: AgentStub, name: str) -> 
     assert hit.outcome().metrics == calm.outcome().metrics
 
 
-@pytest.mark.slow
+@pytest.mark.quick("Augmented")
 @pytest.mark.parametrize("name", ["Augmented", "KeepsGenerators", "LoadsAtRandom"])
 def test_a_resume_draws_what_the_undisturbed_run_drew(agent: AgentStub, name: str) -> None:
     spec = data_spec(name, 3, checkpointing={"every_n_steps": 5})

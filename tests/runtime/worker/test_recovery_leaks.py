@@ -79,6 +79,7 @@ def _settled(measure: object, most: int) -> int:
     return int(value)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_recoveries_leave_nothing_behind() -> None:
     """In a process of its own: here, the heap and the threads that other tests have left would count too."""

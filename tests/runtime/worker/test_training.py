@@ -217,6 +217,7 @@ def test_ranks_without_samples_change_nothing(agent: AgentStub) -> None:
     assert sorted(four.series("loss")) == list(range(1, 7))
 
 
+@pytest.mark.slow
 def test_empty_ranks_keep_statistics_equal(agent: AgentStub) -> None:
     """BatchNorm where the last batch has a sample for one rank only: all end in the same state."""
     spec = spec_of(
@@ -240,6 +241,7 @@ def test_the_scheduler_moves_once_per_step_on_any_number_of_ranks(agent: AgentSt
 DELTA: dict[str, Any] = {"delta": True, "compression": "zstd"}
 
 
+@pytest.mark.slow
 def test_a_resumed_run_refers_to_the_checkpoint_that_it_came_from(agent: AgentStub) -> None:
     spec = user_spec("Frozen", 2, steps=12, checkpointing={"every_n_steps": 4, **DELTA})
     whole = finished(agent.run(spec))
@@ -328,6 +330,7 @@ def test_each_step_is_saved_where_the_disk_keeps_up(agent: AgentStub) -> None:
         assert worker.abandoned == []
 
 
+@pytest.mark.slow
 def test_no_rank_saves_a_step_for_which_another_has_no_time(
     agent: AgentStub, tmp_path: Path
 ) -> None:
@@ -350,6 +353,7 @@ def test_no_rank_saves_a_step_for_which_another_has_no_time(
     assert first == second
 
 
+@pytest.mark.slow
 def test_a_run_begins_with_another_jobs_checkpoint(agent: AgentStub) -> None:
     """Some steps in one job and the rest in another end in the same bits as all in one."""
     spec = spec_of(2)
@@ -371,6 +375,7 @@ def test_a_run_begins_with_another_jobs_checkpoint(agent: AgentStub) -> None:
     assert (steps[0], steps[-1]) == (7, 22), "its own copy of step 7 too"
 
 
+@pytest.mark.slow
 def test_weights_alone_begin_at_step_0(agent: AgentStub) -> None:
     spec = spec_of(2)
     whole = finished(agent.run(spec))
@@ -415,6 +420,7 @@ def _copied(agent: AgentStub, directory: str, job: str) -> str:
     return target
 
 
+@pytest.mark.slow
 def test_a_run_that_was_already_done_ends_at_once(agent: AgentStub) -> None:
     spec = spec_of(2)
     whole = finished(agent.run(spec))
