@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
+from itertools import dropwhile
 from typing import Any, Final, NamedTuple
 
 from distroml.errors import InvalidSpec
@@ -215,6 +216,12 @@ def without_launcher(document: Mapping[str, Any]) -> tuple[dict[str, Any], list[
     if words != typed:
         changed["script"] = shlex.join(words)
     return changed, notes
+
+
+def is_accelerate(words: Sequence[str]) -> bool:
+    """Whether a command, behind its variables, is ``accelerate launch``."""
+    found = _launcher_of(list(dropwhile(_ASSIGNMENT.match, words)))
+    return found is not None and found[0].options is _ACCELERATE
 
 
 def _launcher_of(words: list[str]) -> tuple[_Launcher, list[str], list[str]] | None:

@@ -14,13 +14,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from distroml.client import accelerate_config
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
+from distroml.client.code.paths import redirected
 from distroml.client.code.selection import Reason
 from distroml.errors import CodeMissing, InvalidSpec
 from distroml.labels import with_plain_tags
-from distroml.launchers import python_command, without_launcher
+from distroml.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
 from distroml.spec_scripts import command_of
 from distroml.text.values import unwrapped
@@ -95,14 +97,19 @@ def prepare(
         package: the code, where it is packed already.
 
     Raises:
-        InvalidSpec: a field is wrong, the code is over a limit, or a file that the job names is not
-            shipped.
+        InvalidSpec: a field is wrong, the code is over a limit, a file that the job names is not shipped, or a path leads
+            out of the working directory.
     """
     document = with_shorthands_expanded(described)
     if project := default_project():
         document.setdefault("project", project)
     validated(document)
+    by_accelerate = is_accelerate(command_of(document.get("script") or ""))
     document, notes = without_launcher(document)
+    if by_accelerate:
+        notes += accelerate_config.notes_on(
+            accelerate_config.default_file(), document.get("env", {})
+        )
     spec = validated(document)
     words = command_of(spec.script or "")
     at = _script_index(words)
@@ -119,6 +126,9 @@ def prepare(
             notes.append(f"{words[at]} is not part of the code, so each node must have it.")
     if spec.environment:
         document["environment"] = _on_nodes(spec.environment, package, "environment")
+    if package and package.root.is_absolute():
+        document, on_paths = redirected(document, package)
+        notes += on_paths
     return Submission(document, package, notes + (package.notes() if package else []))
 
 

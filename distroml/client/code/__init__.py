@@ -1,5 +1,7 @@
 """A directory as a package of code: what is ignored (``ignoring``), what is shipped
 (``selection``), and its hashes (``package``).
 
+``paths`` and ``editable`` make a job use those files, not the ones that its user goes on editing.
+
 ``upload`` brings it to a node. How nodes keep it belongs to ``runtime.blobs``.
 """

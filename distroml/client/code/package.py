@@ -47,6 +47,21 @@ class Package:
         """Whether there is such a file, link or directory."""
         return any(f"{entry.path}/".startswith(f"{path}/") for entry in self.tree.entries)
 
+    def has_files(self, path: str) -> bool:
+        """Whether it is a file, or a directory with one somewhere below it. The top is ``.``."""
+        return any(_is_within(entry.path, path) for entry in self.tree.entries if entry.blob)
+
+    def path_of(self, local: str | os.PathLike[str]) -> str | None:
+        """Where an absolute path of this machine is below ``root``, whether that is shipped or not; None if it is elsewhere."""
+        for spelling in (Path(os.path.normpath(local)), Path(os.path.realpath(local))):
+            if spelling.is_relative_to(self.root):
+                return spelling.relative_to(self.root).as_posix()
+        return None
+
+    def left_out_below(self, path: str) -> list[str]:
+        """The keys of ``left_out`` within a directory."""
+        return [one for one in self.left_out if _is_within(one, path)]
+
     def why_left_out(self, path: str) -> Reason | None:
         """The reason that was given for ``path``, or for the nearest directory above it."""
         above = [out for out in self.left_out if f"{path}/".startswith(out.rstrip("/") + "/")]
@@ -104,6 +119,10 @@ def pack(directory: str | os.PathLike[str]) -> Package:
     _check(root, found)
     files = [_hashed(root, entry) for entry in found.files]
     return Package(root, trees.tree_of([*files, *found.others]), found.left_out)
+
+
+def _is_within(path: str, directory: str) -> bool:
+    return directory == "." or f"{path}/".startswith(f"{directory}/")
 
 
 def _check(root: Path, found: Selection) -> None:

@@ -223,9 +223,11 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
     prepared = prepare(
         named | document | {"code": str(package.root)}, package=functions.with_script(package)
     )
-    return Submission(
-        prepared.document, prepared.package, [] if directory is None else package.notes()
-    )
+    assert prepared.package is not None
+    # The script that calls the function is not the user's, and is not counted.
+    on_paths = [note for note in prepared.notes if note not in prepared.package.notes()]
+    notes = [] if directory is None else on_paths + package.notes()
+    return Submission(prepared.document, prepared.package, notes)
 
 
 def _check_no_clash(

@@ -1,0 +1,113 @@
+"""Paths in a job's command and variables that do not lead to its own copy of the code: into the submitted directory, which
+may change, or out of the working directory, which is all that is kept."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+import shlex
+from collections.abc import Iterable
+from typing import Any, Final
+
+from distroml.client.code import editable
+from distroml.client.code.package import Package
+from distroml.client.code.selection import Reason
+from distroml.errors import InvalidSpec
+from distroml.launchers import python_command
+from distroml.spec_scripts import command_of
+
+_NAMED: Final = re.compile(r"([-+\w.]+=)?(.*)", re.DOTALL)
+"""A word, or ``name=word`` as in options and in Hydra's overrides."""
+_PYTHON_PATH: Final = "PYTHONPATH"
+
+
+def redirected(document: dict[str, Any], package: Package) -> tuple[dict[str, Any], list[str]]:
+    """A valid job with such paths replaced by those of the shipped files, and what its user is to be told.
+
+    Raises:
+        InvalidSpec: what is written to a path would be lost, or an editable install cannot be replaced.
+    """
+    changed, paths = dict(document), _Paths(package)
+    for field in ("script", "on_restart"):
+        typed = command_of(document.get(field) or "", field)
+        program = typed[:1] if field == "script" else []
+        words = program + [paths.argument(word, field) for word in typed[len(program) :]]
+        if words != typed:
+            changed[field] = shlex.join(words)
+    variables = {
+        name: paths.variable(name, value) if isinstance(value, str) else value
+        for name, value in document.get("env", {}).items()
+    }
+    given = [one for one in str(variables.get(_PYTHON_PATH, "")).split(os.pathsep) if one]
+    if roots := _editable_roots(document, package, but_for=given):
+        variables[_PYTHON_PATH] = os.pathsep.join([*given, *roots])
+        paths.notes.append(
+            f"An editable install leads into {package.root}. The job imports the submitted files instead, with "
+            f"{_PYTHON_PATH}={variables[_PYTHON_PATH]}."
+        )
+    if variables:
+        changed["env"] = variables
+    return changed, list(dict.fromkeys(paths.notes))
+
+
+def _editable_roots(
+    document: dict[str, Any], package: Package, but_for: Iterable[str]
+) -> list[str]:
+    python = python_command(command_of(document.get("script") or ""))
+    directories = editable.site_directories(python.interpreter[0] if python else None)
+    known = set(map(posixpath.normpath, but_for))
+    roots = [one for one in editable.shipped_import_roots(directories, package) if one not in known]
+    options = python.interpreter[1:] if python else []
+    if roots and any(re.match(r"-[bBdiOPqsSuvx]*[EI]", option) for option in options):
+        raise InvalidSpec(
+            f"script: an editable install leads into {package.root}, and with -E or -I Python would import the files that "
+            "you go on editing. Leave the option out.",
+            field="script",
+        )
+    return roots
+
+
+class _Paths:
+    def __init__(self, package: Package) -> None:
+        self._package = package
+        self.notes: list[str] = []
+
+    def argument(self, word: str, field: str) -> str:
+        named = _NAMED.fullmatch(word)
+        assert named is not None
+        name, value = named.groups("")
+        self._check_inside(value, field)
+        return name + self._shipped(value)
+
+    def variable(self, name: str, value: str) -> str:
+        if name != _PYTHON_PATH:
+            self._check_inside(value, f"env.{name}")
+            return self._shipped(value)
+        return os.pathsep.join(self._shipped(one, is_code=True) for one in value.split(os.pathsep))
+
+    def _check_inside(self, value: str, field: str) -> None:
+        above = re.fullmatch(r"(?:\.\./)+([^\s/]\S*)", posixpath.normpath(value))
+        # A script that changes into a directory of its code reaches the others this way.
+        if above and not self._package.has(above[1].partition("/")[0]):
+            raise InvalidSpec(
+                f"{field}: {value} leads out of the job's working directory. Nothing is there on the nodes, and what is "
+                f"written there is not kept. Use a path inside, such as {above[1]}, or an absolute path that all nodes share.",
+                field=field,
+            )
+
+    def _shipped(self, value: str, *, is_code: bool = False) -> str:
+        """The relative path, if this is the absolute one of something that is shipped; of data, only if all of it is."""
+        package = self._package
+        path = package.path_of(value) if os.path.isabs(value) else None
+        if path is None:
+            return value
+        reasons = {package.left_out[one] for one in package.left_out_below(path)}
+        is_whole = is_code or reasons <= {Reason.CACHE, Reason.ENVIRONMENT}
+        if package.has_files(path) and is_whole:
+            self.notes.append(f"{value} becomes {path}, so that the job uses the submitted files.")
+            return path + "/" * value.endswith("/")
+        self.notes.append(
+            f"{value} is not shipped{' as a whole' * package.has_files(path)}: the job uses what is there when it runs."
+        )
+        return value
