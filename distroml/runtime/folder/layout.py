@@ -12,15 +12,20 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 LOCK_LOOK_S = 0.002
+_OWN_NAMES = frozenset(
+    {"files", "code", "code.lock", "keeping", "set-aside", "programs", "workers", "store", "blobs"}
+)
+"""All that nodes and workers make in it."""
 
 Check = Callable[[], None]
 """Called now and then during what may take long; what it raises ends that."""
 
 
 class RunDirectory:
-    """Paths only."""
+    """The parts of it that hold the job's files."""
 
     def __init__(self, root: Path) -> None:
+        self._root = root
         self.files = root / "files"
         """The working directory of all scripts on this node."""
         self.code = root / "code"
@@ -38,6 +43,13 @@ class RunDirectory:
         """Exists while something could not be kept: the directory then stays for as long as the job is known."""
         self.set_aside = root / "set-aside"
         """Saves that a restart had to go back behind because the store failed. The directory stays for these too."""
+
+    def strays(self) -> list[str]:
+        """The names of what the job has put beside its working directory. The directory stays for these as well."""
+        try:
+            return sorted(set(os.listdir(self._root)) - _OWN_NAMES)
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
 
 @contextlib.contextmanager

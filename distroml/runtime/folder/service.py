@@ -183,7 +183,9 @@ class FolderService:
                     await asyncio.to_thread(self._vacate, path)
                     self._vacated.add(path.name)
                 run = RunDirectory(path)
-                if job is None or not (run.only_copy.exists() or run.set_aside.exists()):
+                if job is None or not (
+                    run.only_copy.exists() or run.set_aside.exists() or run.strays()
+                ):
                     await asyncio.to_thread(_remove_run, path)
                     self._vacated.remove(path.name)
             except OSError as error:

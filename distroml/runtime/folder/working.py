@@ -43,6 +43,7 @@ class Folder:
         """Paths of the shipped files."""
         self.saved = False
         """Whether earlier scripts have left something to resume from; the same for all ranks."""
+        self._written: frozenset[str] = frozenset()
 
     def prepare(self, join: Join, check: Check) -> None:
         """Return when the directories of all ranks have the code, and the same whole version of all that scripts wrote.
@@ -71,7 +72,16 @@ class Folder:
             self._agree(None, check)
         if join.node_count == 1 < join.world_size:
             self._meet(check, ready=0)
-        self.saved = load(site.run).saved
+        ledger = load(site.run)
+        self.saved, self._written = ledger.saved, frozenset({*ledger.entries, *ledger.unkept})
+
+    def is_only_shipped(self, path: str) -> bool:
+        """Whether a file or directory came with the code, and earlier scripts have written nothing to it."""
+
+        def has(paths: frozenset[str]) -> bool:
+            return any(f"{one}/".startswith(f"{path}/") for one in paths)
+
+        return has(self.code) and not has(self._written)
 
     def watch(self, join: Join, pid: int, stepped_s: Callable[[], float | None]) -> None:
         """Keep what is written from now on, in the background.
@@ -148,6 +158,11 @@ class Folder:
     def _leave(self, *, stays: bool, unless: str = "") -> None:
         """Whether a save is whole is only inferred, so the end of a job deletes nothing that was not kept."""
         self._site.mark_only_copy(stays)
+        if strays := self._site.run.strays():
+            say(
+                f"distroml: {', '.join(f'../{name}' for name in strays)}: outside of the working directory, so not among the "
+                f"job's files. It stays in {self.path.parent} on node '{self._site.plan.node}' until the job is removed."
+            )
         if stays:
             say(
                 f"distroml: not all files could be kept. They stay in {self.path} on node '{self._site.plan.node}' until the "

@@ -84,7 +84,8 @@ class Keeper:
         restarts = join.generation > 1
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         resumes = restarts and (self.folder.saved or "*" in self._plan.spec.on_restart)
-        added = restart_words(self._plan.spec.on_restart, launch.folder) if resumes else []
+        on_restart = self._plan.spec.on_restart if resumes else ""
+        added = restart_words(on_restart, launch.folder, self.folder.is_only_shipped)
         prepared, why_cold = self.reserve.take(launch)
         if restarts:
             how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"

@@ -30,6 +30,7 @@ from distroml.runtime.script.programs import Program
 from distroml.runtime.script.progress import Saves, ScriptProgress
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.resuming import restart_outcome
 from distroml.runtime.script.standby import Activity
 from distroml.runtime.script.status import Status
 from distroml.runtime.training.metrics import first_of
@@ -85,6 +86,8 @@ class Membership:
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
         self._has_survivors = self._has_warned = False
+        self._owes_outcome = join.generation > 1 and join.rank == 0
+        """Whether the log has yet to say what came of this restart."""
         self._asked_ns = 0
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
@@ -238,6 +241,12 @@ class Membership:
         self.status.runs(observer, loop, reserve.fact, joins=joins)
         for key in keys:
             around.link.send(key)
+        if self._owes_outcome and (final or self.progress.stepped_s is not None):
+            self._owes_outcome = False
+            if not self._relay.was_used:  # distroml.elastic says where its state comes from
+                say(
+                    f"distroml: {restart_outcome(self.progress, has_files=self._keeper.folder.saved)}"
+                )
 
     def _end_in_order(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""

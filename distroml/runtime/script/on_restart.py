@@ -4,22 +4,30 @@ one named."""
 from __future__ import annotations
 
 import glob
+import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 from distroml.spec_scripts import command_of
 
 
-def restart_words(on_restart: str, folder: Path) -> list[str]:
-    """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a
-    match there are no words."""
+def restart_words(
+    on_restart: str, folder: Path, only_shipped: Callable[[str], bool] = lambda path: False
+) -> list[str]:
+    """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a match there are no words.
+
+    Args:
+        only_shipped: whether a path came with the code and was not written since. That is no save of this job.
+    """
     words = []
     for word in command_of(on_restart, "on_restart"):
         if "*" in word:
             name, pattern = (
                 re.split(r"(?<==)", word, maxsplit=1) if _is_option(word) else ("", word)
             )
-            matches = glob.glob(pattern, root_dir=folder, recursive=True)
+            found = glob.glob(pattern, root_dir=folder, recursive=True)
+            matches = [one for one in found if not only_shipped(os.path.normpath(one))]
             if not matches:
                 return []
             word = name + max(matches, key=_natural_order)

@@ -52,6 +52,8 @@ class ScriptProgress:
         self.saves = dict(saves or {})
         self.resume_step: int | None = None
         """The step that it resumed from; None if unknown."""
+        self.has_loaded = False
+        """Whether it loaded a file with torch before its first step."""
         self.stepped_s: float | None = None
         """When (monotonic) it made its first step."""
         self.last_step_s: float | None = None
@@ -104,6 +106,7 @@ class ScriptProgress:
                 case Saved(modified_ns=modified_ns) if self.counted:
                     self.learn({modified_ns: self.step})
                 case Loaded(modified_ns=modified_ns) if not self.counted:
+                    self.has_loaded = True
                     self.resume_step = self.saves.get(modified_ns, self.resume_step)
         self.timing = self._clock.timing()
 

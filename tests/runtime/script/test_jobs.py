@@ -1,5 +1,6 @@
 """Scripts on real nodes: what they find, how they come back, and how each kind of bad input ends."""
 
+import asyncio
 import json
 import os
 import signal
@@ -197,6 +198,43 @@ async def test_a_script_leaves_a_drained_node_with_what_it_saved(job):
     assert await job.lines("found ", 1) == ["it"]
 
 
+async def test_on_restart_passes_over_a_checkpoint_that_came_with_the_code(job):
+    (job.code / "out" / "step-900").mkdir(parents=True)
+    (job.code / "out" / "step-900" / "state.json").write_text("{}")
+    source = """
+        import os, sys, time
+        print("given", *sys.argv[1:])
+        if not sys.argv[1:]:
+            os.mkdir("out/step-3")
+            with open("out/step-3/state.json", "w") as file:
+                file.write("{}")
+            time.sleep(170)
+    """
+    await job.submit(source, on_restart="./out/step-*/", standby=False)
+    await job.cluster.until(
+        lambda: job.client.files(job.id), lambda answer: answer["files"], "the save to be kept"
+    )
+    (worker,) = await job.workers(lambda worker: worker["pid"])
+    os.kill(worker["pid"], signal.SIGKILL)
+    await job.ended("COMPLETED")
+    assert await job.lines("given ", 1) == ["./out/step-3/"]
+
+
+async def test_output_beside_the_working_directory_stays_and_the_log_says_where(job):
+    await job.submit("open('../weights.bin', 'w').write('trained')")
+    await job.ended("COMPLETED")
+    (told,) = await job.lines("distroml: ../weights.bin: ", 1)
+    run = Path(told.partition(" stays in ")[2].split()[0])
+    # A run that ends later is swept by the same loop: once it is gone, this one has been passed over.
+    await job.submit("import os; print('in', os.getcwd())", workers=6)
+    await job.ended("COMPLETED")
+    (later,) = {Path(one).parent for one in await job.lines("in ", 6) if str(run.parent) in one}
+    await job.cluster.until(
+        lambda: asyncio.to_thread(later.exists), lambda exists: not exists, "a sweep", timeout_s=60
+    )
+    assert (run / "weights.bin").read_text() == "trained"
+
+
 async def test_steps_are_seen_and_a_script_that_makes_no_more_is_replaced(job):
     source = """
         import os, time, torch, distroml
@@ -216,6 +254,7 @@ async def test_steps_are_seen_and_a_script_that_makes_no_more_is_replaced(job):
     await job.submit(source)
     assert (await job.ended("COMPLETED"))["step"] == 8
     assert [one["cause"]["kind"] for one in await job.incidents()] == ["hang"]
+    assert await job.lines("distroml: resumed from step ", 1) == ["4"]
 
     async def points():
         answer = await job.client.metrics(job.id, name="twice")

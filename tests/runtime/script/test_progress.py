@@ -11,6 +11,7 @@ from distroml.runtime.script.inside.rank import Rank
 from distroml.runtime.script.metrics import Reading
 from distroml.runtime.script.news import Loaded, Logged, NewsPipe, Saved, Stepped
 from distroml.runtime.script.progress import ScriptProgress, Source
+from distroml.runtime.script.resuming import restart_outcome
 from distroml.runtime.script.telling import log
 
 
@@ -35,6 +36,24 @@ def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
     assert (progress.resume_step, progress.step) == (resumed, step)
     progress.hear([Saved(7)], 3.0)
     assert progress.saves[7] == step
+
+
+@pytest.mark.parametrize(
+    ("told", "has_files", "said"),
+    [
+        ([Stepped(1.0, 41)], True, "resumed from step 40"),
+        ([Loaded(5), Stepped(1.0)], True, "resumed from step 20"),
+        ([Stepped(1.0, 1)], False, "started over at step 0: the working directory has no save"),
+        ([Stepped(1.0, 1)], True, "started over at step 0, going by its optimizer, although"),
+        ([Loaded(99), Stepped(1.0, 1)], True, "the optimizer started over"),
+        ([Stepped(1.0)], True, "it is not known"),
+        ([], False, "it is not known"),
+    ],
+)
+def test_a_restart_says_what_came_of_it_and_no_more_than_is_known(told, has_files, said):
+    progress = ScriptProgress({5: 20}, restarted=True)
+    progress.hear(told, 2.0)
+    assert restart_outcome(progress, has_files=has_files).startswith(said)
 
 
 def test_processes_of_one_script_make_their_steps_together():
