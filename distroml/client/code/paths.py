@@ -105,7 +105,9 @@ class _Paths:
         reasons = {package.left_out[one] for one in package.left_out_below(path)}
         is_whole = is_code or reasons <= {Reason.CACHE, Reason.ENVIRONMENT}
         if package.has_files(path) and is_whole:
-            self.notes.append(f"{value} becomes {path}, so that the job uses the submitted files.")
+            self.notes.append(
+                f"{value} becomes {path}: the job reads the submitted copy, and what it writes there is among its own files."
+            )
             return path + "/" * value.endswith("/")
         self.notes.append(
             f"{value} is not shipped{' as a whole' * package.has_files(path)}: the job uses what is there when it runs."
