@@ -13,6 +13,7 @@ import socket
 import stat
 from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 from distroml.errors import DataAway, DistroMLError, InvalidDataset
 from distroml.runtime.checkpoint.stores.publishing import sync_directory
@@ -92,10 +93,7 @@ class LocalStore:
         try:
             new = [folder for folder in path.parents if not folder.exists()]
             path.parent.mkdir(parents=True, exist_ok=True)
-            with aside.open("xb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
+            _write_durably(aside, data)
             aside.replace(path)
             for made in (path, *new):
                 sync_directory(made.parent)
@@ -162,3 +160,21 @@ class LocalStore:
         said = f"Cannot {action} {what}{self._where}: {error.strerror}."
         advice = _FOR_GOOD.get(error.errno or 0)
         return InvalidDataset(f"{said} {advice}") if advice else DataAway(said)
+
+
+def _write_durably(path: Path, data: bytes) -> None:
+    """Where the file system allows it, the file has no name until it is whole, so a rank that is killed leaves nothing."""
+    with contextlib.suppress(OSError, AttributeError):  # a real fault shows again below
+        with open(os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), "wb") as file:
+            _fill(file, data)
+            # With a descriptor of a directory Python calls linkat, which follows the link. The path is absolute.
+            os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
+        return
+    with path.open("xb") as file:
+        _fill(file, data)
+
+
+def _fill(file: BinaryIO, data: bytes) -> None:
+    file.write(data)
+    file.flush()
+    os.fsync(file.fileno())
