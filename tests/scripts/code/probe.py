@@ -4,6 +4,7 @@ Where ``$GATE`` is set, the first attempt waits after ``WAIT_AT`` optimizer step
 its next ``torch.save`` writes the beginning of a zip file and ends with SIGKILL.
 """
 
+import gc
 import hashlib
 import os
 import signal
@@ -17,6 +18,10 @@ WAIT_AT = 15
 STEP_S = 0.05
 """A first save is kept as soon as steps are seen to follow it; were they all over at once, only after a minute."""
 _steps = 0
+
+gc.set_threshold(
+    100_000
+)  # collections would take a sixth of the time in which frameworks are imported
 
 
 def report(model):
