@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from distroml.client.submission import default_project
+from distroml.client.target import default_project
 from distroml.errors import InvalidRequest
 from distroml.model import STOPPED, JobStatus
 

@@ -20,12 +20,12 @@ from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
 from distroml.client.code.paths import redirected
 from distroml.client.code.selection import Reason
+from distroml.client.target import default_project
 from distroml.errors import CodeMissing, InvalidSpec
 from distroml.labels import with_plain_tags
 from distroml.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
 from distroml.spec_scripts import command_of
-from distroml.text.values import unwrapped
 from distroml.trees import is_name
 
 MAX_DERIVED_NAME_CHARACTERS: Final = 48
@@ -51,11 +51,6 @@ class Submission:
     async def _send_once(self, client: AsyncClient) -> Json:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
         return await client.submit(self.document | code)
-
-
-def default_project() -> str | None:
-    """The project that ``DISTROML_PROJECT`` names, if any."""
-    return unwrapped(os.environ.get("DISTROML_PROJECT", "")) or None
 
 
 def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:

@@ -161,3 +161,8 @@ def _variable(environ: Mapping[str, str], name: str) -> str:
 
 def _path(path: str | os.PathLike[str]) -> Path:
     return Path(os.path.expanduser(path)).absolute()
+
+
+def default_project() -> str | None:
+    """The project that ``DISTROML_PROJECT`` names, if any."""
+    return unwrapped(os.environ.get("DISTROML_PROJECT", "")) or None

@@ -14,7 +14,7 @@ import msgspec
 from distroml.client import Client, Json
 from distroml.client.calls.datasets import absolute, parsing_document
 from distroml.client.code.preparing import Place
-from distroml.client.submission import default_project
+from distroml.client.target import default_project
 from distroml.datasets import Parsing, PinnedDataset
 from distroml.errors import InvalidRequest, NotFound, Unavailable
 from distroml.runtime.data.sizing import lanes_for

@@ -23,7 +23,7 @@ from distroml.client import AsyncClient, Client, Json
 from distroml.client.blocking import run_on, start_on
 from distroml.client.calls.base import new_key
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
-from distroml.client.submission import default_project
+from distroml.client.target import default_project
 from distroml.errors import (
     Conflict,
     CorruptCheckpoint,

@@ -13,7 +13,7 @@ from blake3 import blake3
 from distroml.client import Client, Json
 from distroml.client.calls.datasets import DONE
 from distroml.client.code.preparing import Place
-from distroml.client.submission import default_project
+from distroml.client.target import default_project
 from distroml.errors import InvalidDataset, InvalidRequest
 from distroml.external.datasets import fetched
 from distroml.runtime.data.placement import place_files
