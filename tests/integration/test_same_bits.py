@@ -23,6 +23,8 @@ from tests.warm.client import warm
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 STEPS = 150
+JOB = digits_job(steps=STEPS) | {"entrypoint": UNHURRIED}
+"""At full speed it could end before its fault strikes."""
 ELASTIC_STEPS = 250
 """Some are left when it grows, three seconds after it shrank."""
 
@@ -38,7 +40,7 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def undisturbed(cluster: LocalCluster) -> Bits:
-    played = await play(cluster, digits_job(steps=STEPS))
+    played = await play(cluster, JOB)
     assert not played.incidents
     assert sorted(played.bits.losses) == list(range(1, STEPS + 1))
     return played.bits
@@ -72,7 +74,7 @@ async def test_faults_do_not_change_a_bit(
     cluster: LocalCluster, undisturbed: Bits, name: str
 ) -> None:
     schedule = SCHEDULES[name]
-    played = await play(cluster, digits_job(steps=STEPS), schedule)
+    played = await play(cluster, JOB, schedule)
     assert undisturbed.differences(played.bits) == []
     assert 1 <= len(played.incidents) <= _most_incidents(schedule), (
         "faults that did nothing prove nothing"
