@@ -94,6 +94,11 @@ def is_name(text: str) -> bool:
     return _NAME.match(text) is not None
 
 
+def is_within(path: str, directory: str) -> bool:
+    """Whether a path of a tree is this one, or below it."""
+    return f"{path}/".startswith(f"{directory}/")
+
+
 def blob_header(name: str, size_bytes: int) -> bytes:
     """What comes before the contents of each blob in an upload."""
     return f"{name} {size_bytes}\n".encode()

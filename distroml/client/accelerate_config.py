@@ -14,10 +14,10 @@ _PLAIN_TYPES: Final = frozenset({"NO", "MULTI_CPU", "MULTI_GPU"})
 """Values of ``distributed_type`` that only say how ranks are started."""
 
 
-def default_file(environ: Mapping[str, str] = os.environ) -> Path:
+def default_file() -> Path:
     """Where Accelerate looks for it."""
-    cache = environ.get("XDG_CACHE_HOME", "~/.cache")
-    home = environ.get("HF_HOME", os.path.join(cache, "huggingface"))
+    cache = os.environ.get("XDG_CACHE_HOME", "~/.cache")
+    home = os.environ.get("HF_HOME", os.path.join(cache, "huggingface"))
     return Path(os.path.expanduser(home), "accelerate", "default_config.yaml")
 
 

@@ -17,7 +17,7 @@ from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.selection import Reason, Selection, select
 from distroml.client.sizes import files_and_size, size
 from distroml.errors import InvalidSpec
-from distroml.trees import Entry, Tree
+from distroml.trees import Entry, Tree, is_within
 
 CHUNK_BYTES: Final = 256 * 1024
 MAX_NAMED: Final = 8
@@ -45,11 +45,13 @@ class Package:
 
     def has(self, path: str) -> bool:
         """Whether there is such a file, link or directory."""
-        return any(f"{entry.path}/".startswith(f"{path}/") for entry in self.tree.entries)
+        return any(is_within(entry.path, path) for entry in self.tree.entries)
 
     def has_files(self, path: str) -> bool:
         """Whether it is a file, or a directory with one somewhere below it. The top is ``.``."""
-        return any(_is_within(entry.path, path) for entry in self.tree.entries if entry.blob)
+        return any(
+            path == "." or is_within(one.path, path) for one in self.tree.entries if one.blob
+        )
 
     def path_of(self, local: str | os.PathLike[str]) -> str | None:
         """Where an absolute path of this machine is below ``root``, whether that is shipped or not; None if it is elsewhere."""
@@ -60,11 +62,11 @@ class Package:
 
     def left_out_below(self, path: str) -> list[str]:
         """The keys of ``left_out`` within a directory."""
-        return [one for one in self.left_out if _is_within(one, path)]
+        return [one for one in self.left_out if path == "." or is_within(one, path)]
 
     def why_left_out(self, path: str) -> Reason | None:
         """The reason that was given for ``path``, or for the nearest directory above it."""
-        above = [out for out in self.left_out if f"{path}/".startswith(out.rstrip("/") + "/")]
+        above = [out for out in self.left_out if is_within(path, out.rstrip("/"))]
         return self.left_out[max(above, key=len)] if above else None
 
     def contents(self, entry: Entry) -> Iterator[bytes]:
@@ -119,10 +121,6 @@ def pack(directory: str | os.PathLike[str]) -> Package:
     _check(root, found)
     files = [_hashed(root, entry) for entry in found.files]
     return Package(root, trees.tree_of([*files, *found.others]), found.left_out)
-
-
-def _is_within(path: str, directory: str) -> bool:
-    return directory == "." or f"{path}/".startswith(f"{directory}/")
 
 
 def _check(root: Path, found: Selection) -> None:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from distroml import trees
 from distroml.client.code.package import Package, pack
 from distroml.errors import UNDECODABLE, InvalidSpec
+from distroml.trees import is_within
 
 Place = str | os.PathLike[str]
 
@@ -56,7 +57,7 @@ def _without(package: Package, to: Place | None) -> Package:
     if to is None:
         return package
     output = os.path.relpath(os.path.realpath(os.path.expanduser(to)), package.root)
-    entries = (one for one in package.tree.entries if not f"{one.path}/".startswith(f"{output}/"))
+    entries = (one for one in package.tree.entries if not is_within(one.path, output))
     return replace(package, tree=trees.tree_of(entries))
 
 

@@ -225,7 +225,8 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
     )
     assert prepared.package is not None
     # The script that calls the function is not the user's, and is not counted.
-    on_paths = [note for note in prepared.notes if note not in prepared.package.notes()]
+    with_script = prepared.package.notes()
+    on_paths = [note for note in prepared.notes if note not in with_script]
     notes = [] if directory is None else on_paths + package.notes()
     return Submission(prepared.document, prepared.package, notes)
 

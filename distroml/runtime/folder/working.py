@@ -19,6 +19,7 @@ from distroml.runtime.folder.restoring import Restorer
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.watching import RETRY_S, Watch
 from distroml.runtime.folder.writers import OwnWriter, Scripts, Status, Writers
+from distroml.trees import is_within
 
 CHECK_S = 0.1
 FINISH_S = 90.0
@@ -77,11 +78,8 @@ class Folder:
 
     def is_only_shipped(self, path: str) -> bool:
         """Whether a file or directory came with the code, and earlier scripts have written nothing to it."""
-
-        def has(paths: frozenset[str]) -> bool:
-            return any(f"{one}/".startswith(f"{path}/") for one in paths)
-
-        return has(self.code) and not has(self._written)
+        is_shipped = any(is_within(one, path) for one in self.code)
+        return is_shipped and not any(is_within(one, path) for one in self._written)
 
     def watch(self, join: Join, pid: int, stepped_s: Callable[[], float | None]) -> None:
         """Keep what is written from now on, in the background.
