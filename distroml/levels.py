@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 7
+NEWEST: Final = 8
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -39,6 +39,8 @@ BROUGHT: Final[dict[int, str]] = {
     5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
     6: "strategies other than data_parallel, and compression of gradients",
     7: "registered datasets, and logical shards that stay with their ranks",
+    8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
+    "limit, and jobs that follow or continue another",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -165,6 +167,17 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.datasets": 7,
     "ClusterState.roster": 7,
     "ClusterState.dataset_tasks": 7,
+    "FolderPart.moments": 8,
+    "FolderPart.fallback": 8,
+    "FolderPart.saves": 8,
+    "FolderPart.inherited_ns": 8,
+    "FolderPart.survived": 8,
+    "KeptFolder.set_aside": 8,
+    "CommitFolder.set_aside": 8,
+    "Resources.one_node": 8,
+    "JobSpec.hang_limit_s": 8,
+    "JobSpec.after": 8,
+    "JobSpec.continues": 8,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

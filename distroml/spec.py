@@ -135,6 +135,12 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         ]
         | None
     ) = None
+    one_node: Annotated[
+        bool,
+        Meta(
+            description="all workers of a script run on one node, also after a failure; the job waits until one has room"
+        ),
+    ] = False
 
     @property
     def fewest(self) -> int:
@@ -451,6 +457,36 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     params: Params = {}
     webhook: WebhookUrl | None = None
     tracking: Tracking | None = None
+    hang_limit_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=1,
+                le=30 * 86_400,
+                description="seconds without progress after which the job hangs, and restarts; null: the nodes' settings decide",
+            ),
+        ]
+        | None
+    ) = None
+    after: (
+        Annotated[
+            Name,
+            Meta(
+                description="id of a job that must have completed before this one starts; a script begins with its files"
+            ),
+        ]
+        | None
+    ) = None
+    continues: (
+        Annotated[
+            Name,
+            Meta(
+                description="id of an ended job whose files the script begins with and resumes from, as if it had saved them "
+                "itself; 'distroml resubmit' sets it"
+            ),
+        ]
+        | None
+    ) = None
 
     @property
     def backend(self) -> str:

@@ -22,16 +22,20 @@ _TOLD: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
     r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
 )
-_FOR_SCRIPTS: Final = frozenset({"script", "on_restart", "standby", "keep", "environment"})
+_FOR_SCRIPTS: Final = frozenset(
+    {"script", "on_restart", "standby", "keep", "environment", "continues"}
+)
 _FOR_ALL: Final = frozenset(
     {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority", "preemptible"}
     | {"project", "tags", "notes", "group", "params", "webhook", "tracking", "compression"}
+    | {"hang_limit_s", "after"}
 )
 _PARTS: Final = frozenset(
     {
         "resources.workers",
         "resources.min_workers",
         "resources.nodes",
+        "resources.one_node",
         "resources.memory_bytes",
         "resources.cpus",
         "distributed.strategy",

@@ -68,6 +68,7 @@ app = App(
 _GROUPS = {
     "Run jobs": {
         "submit:submit": "Submit a job: a file, or a command such as '-- python train.py'.",
+        "resubmit:resubmit": "Submit a script again with its files, and changed code or arguments.",
         "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
         "pausing:pause": "Save a job's state and free its slots.",
         "pausing:resume": "Let a paused job go on.",

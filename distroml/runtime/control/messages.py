@@ -250,6 +250,8 @@ class NeedFolder(Struct, frozen=True, tag=True, kw_only=True):
 
     number: int = 0
     index: int
+    with_blobs: bool = True
+    """False: the worker only asks what the log says of it."""
 
 
 class KeepFolder(Struct, frozen=True, tag=True, kw_only=True):

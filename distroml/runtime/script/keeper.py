@@ -46,7 +46,8 @@ class Keeper:
         self._python = ""
         self._variables: dict[str, str] = {}
         self._terminated_all = False
-        self._next: Launch | None = None
+        self.launch: Launch | None = None
+        """How the script was last started."""
         self.folder = Folder(plan, link)
         self.reserve = Reserve(self._root, wanted=plan.spec.standby)
         self.program: Program | None = None
@@ -77,7 +78,7 @@ class Keeper:
         Raises:
             InvalidSpec: there is no such command or file.
         """
-        self._next = launch = self._launch(join)
+        self.launch = launch = self._launch(join)
         if self.program is not None:
             self.program.tenancy.begin(join.generation)
             return self.program
@@ -98,8 +99,8 @@ class Keeper:
         return self.program
 
     def tend_standby(self, activity: Activity) -> None:
-        if self.program is not None and self._next is not None:
-            self.reserve.tend(self.program, self._next, self.folder.code, activity)
+        if self.program is not None and self.launch is not None:
+            self.reserve.tend(self.program, self.launch, self.folder.code, activity)
 
     def terminate(self) -> None:
         """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""

@@ -7,6 +7,7 @@ import os
 import sys
 import time
 
+from . import renames, stacks
 from .imports import Imports, wrap
 from .line import DIRECTORY, GATE, IMPORTS, Line
 
@@ -27,6 +28,8 @@ def install() -> None:
     directory = os.environ.get(DIRECTORY)
     if not directory:
         return
+    stacks.install(directory)
+    renames.install()
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
     gate = _gate(directory, line, imports) if GATE in os.environ else None
     current = Rank(line, gate)
