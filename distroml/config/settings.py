@@ -26,10 +26,11 @@ OTHER_VARIABLES = frozenset(
         "DISTROML_CREDENTIALS_FILE",
         "DISTROML_CACHE_DIR",
         "DISTROML_CACHE_BYTES",
+        "DISTROML_SAME_PATH",
     }
 )
 """Variables with our prefix that are not settings: the settings file, what the command line
-talks to, and as whom, and the cache of programs that read datasets outside of jobs."""
+talks to, and as whom, the cache of programs that read datasets outside of jobs, and what scripts inherit."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -7,7 +7,6 @@ The view is the host's, except for what is hidden, replaced or shown. Nothing ch
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import struct
@@ -18,11 +17,19 @@ from pathlib import Path
 import msgspec
 
 from distroml.host.sandbox_plan import Sandbox
+from distroml.host.system_calls import (
+    MS_BIND,
+    MS_NODEV,
+    MS_NOEXEC,
+    MS_NOSUID,
+    MS_REC,
+    call,
+    mount,
+    unshare_mounts,
+)
 
 TRIAL_TIMEOUT_S = 60.0
 PRIVATE_UMASK = 0o077
-CLONE_NEWNS = 0x20000
-MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_SLAVE = 2, 4, 8, 1 << 12, 1 << 14, 1 << 19
 PR_SET_DUMPABLE, PR_SET_NO_NEW_PRIVS = 4, 38
 CAPABILITY_VERSION_3, CAPABILITY_SETS_BYTES = 0x20080522, 24
 _INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
@@ -35,8 +42,7 @@ def enter(sandbox: Sandbox) -> None:
         OSError: the process may still be privileged, and must end.
     """
     user = sandbox.user
-    _call("unshare", CLONE_NEWNS)
-    _mount("none", "/", MS_REC | MS_SLAVE)  # what the host mounts later still appears
+    unshare_mounts()
     os.setgroups(user.groups)
     os.setresgid(user.gid, user.gid, user.gid)
     os.setresuid(user.uid, 0, 0)  # ``access`` now answers for the user, while root mounts
@@ -45,10 +51,10 @@ def enter(sandbox: Sandbox) -> None:
     _hide_processes()
     os.setresuid(user.uid, user.uid, user.uid)
     # Under SECBIT_NO_SETUID_FIXUP they outlast the change of user (capabilities(7)).
-    _call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
-    _call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
+    call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     # Ranks share memory through /proc, which a change of user closes to them.
-    _call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
+    call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
     os.umask(PRIVATE_UMASK)
     os.chdir(sandbox.home)
     os.environ.update(HOME=sandbox.home, PWD=sandbox.home, USER=user.name, LOGNAME=user.name)
@@ -90,9 +96,9 @@ def _arrange(sandbox: Sandbox) -> None:
 
 def _cover(path: Path) -> None:
     if path.is_dir():
-        _mount("tmpfs", path, _INERT, "tmpfs", "mode=755,size=1m")
+        mount("tmpfs", path, _INERT, "tmpfs", "mode=755,size=1m")
     elif path.exists():
-        _mount(os.devnull, path, MS_BIND)
+        mount(os.devnull, path, MS_BIND)
 
 
 def _show(source: str, target: Path) -> None:
@@ -105,31 +111,16 @@ def _show(source: str, target: Path) -> None:
             raise PermissionError(errno.EPERM, "Must not belong to the sandbox's user", str(part))
         if part != target and not os.access(part, os.X_OK):
             _cover(part)  # the user could see nothing in it anyway
-    _mount(source, target, MS_BIND | MS_REC)
+    mount(source, target, MS_BIND | MS_REC)
 
 
 def _hide_processes() -> None:
     try:
-        _mount("proc", "/proc", _INERT, "proc", "hidepid=invisible")
+        mount("proc", "/proc", _INERT, "proc", "hidepid=invisible")
     except OSError as error:
         # Linux before 5.8 does not know the word, and would apply its number to the whole host.
         if error.errno != errno.EINVAL:
             raise
-
-
-def _mount(source: str, target: str | Path, flags: int, kind: str = "", options: str = "") -> None:
-    try:
-        _call("mount", *map(os.fsencode, (source, target, kind)), flags, options.encode())
-    except OSError as error:
-        error.filename = str(target)
-        raise
-
-
-def _call(name: str, *arguments: int | bytes) -> None:
-    words = (ctypes.c_ulong(one) if isinstance(one, int) else one for one in arguments)
-    if getattr(ctypes.CDLL(None, use_errno=True), name)(*words):
-        number = ctypes.get_errno()
-        raise OSError(number, f"{name}: {os.strerror(number)}")
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 import distroml
 from distroml.errors import InvalidSpec
+from distroml.host import mount_point
 from distroml.host.sandbox import problem_with
 from distroml.host.sandbox_plan import Sandbox, User
 from distroml.host.user_directory import UserDirectory, remove_tree
@@ -115,6 +116,8 @@ class Sandboxes:
         tmp, shm = (str(_make(one, _STICKY)) for one in self._temporary(plan.run_id))
         replaced = dict.fromkeys(filter(os.path.isdir, ("/tmp", "/var/tmp")), tmp)
         replaced |= {"/dev/shm": shm, f"/tmp/distroml-gpus-{user.uid}": str(self._memory / "gpus")}
+        if plan.spec.script is not None and mount_point.PARENT.is_dir():
+            replaced[str(mount_point.mount_point_of(user.uid))] = str(run)
         own = map(str, (run, home, log.parent, self.control_path.parent))
         return replace(
             plan,

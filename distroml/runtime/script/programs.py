@@ -20,6 +20,7 @@ from distroml.runtime.script.contract import LATE
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.news import Met, News, NewsPipe, Started, Waits
 from distroml.runtime.script.processes import die_with_parent, send, set_expendable
+from distroml.runtime.script.same_path import View
 from distroml.runtime.script.tenancy import Tenancy
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
@@ -34,6 +35,12 @@ class Launch(Struct, frozen=True):
     folder: Path
     has_late_words: bool = False
     """Whether words may be added to the command when it starts (``on_restart``)."""
+    mounted: View | None = None
+    """Where the process sees ``folder``; None: at its real path."""
+
+    @property
+    def view(self) -> View:
+        return self.mounted or View(self.folder, self.folder)
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
@@ -172,14 +179,12 @@ class Program:
         path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
         own = {
             line.DIRECTORY: str(self.tenancy.directory),
-            "PWD": str(launch.folder),
             "PYTHONPATH": os.pathsep.join(path),
             "TORCHELASTIC_ERROR_FILE": str(self.error_file),
         }
         try:
-            process = subprocess.Popen(
+            process = launch.view.popen(
                 [*launch.command, *words],
-                cwd=launch.folder,
                 env={**launch.environment, **own, **variables},
                 stdin=subprocess.DEVNULL,
                 **options,
@@ -201,7 +206,7 @@ def _first_line(launch: Launch) -> bytes | None:
     """The first line of the file that is run; None if there is no such file."""
     name = launch.command[0]
     found = name if os.sep in name else shutil.which(name, path=launch.environment.get("PATH"))
-    with contextlib.suppress(OSError), (launch.folder / (found or "")).open("rb") as file:
+    with contextlib.suppress(OSError), launch.view.real_path(found or "").open("rb") as file:
         return file.readline(256)
     return None
 
@@ -235,7 +240,7 @@ def _check_file(launch: Launch) -> None:
     python, *words = launch.command
     first = next((word for word in words if word not in ("-u", "-O", "-B")), "")
     is_file = _PYTHON.match(os.path.basename(python)) and first.endswith(".py")
-    if is_file and not (launch.folder / first).exists():
+    if is_file and not launch.view.real_path(first).exists():
         raise InvalidSpec(
             f"script: there is no file '{first}' in the job's folder. Submit it from the directory that has the file, or "
             "name it by a path that all nodes have.",

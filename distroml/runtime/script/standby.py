@@ -166,4 +166,6 @@ def is_due(running: Program, activity: Activity) -> bool:
 def _difference(prepared: Launch, wanted: Launch) -> str:
     if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
         return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
+    if wanted.view != prepared.view:
+        return f"{prepared.view.path.parent} was removed while the standby process waited"
     return ""
