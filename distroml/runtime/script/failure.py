@@ -38,6 +38,14 @@ _ADVICE: Final = {
     r".*(EADDRINUSE|[Aa]ddress already in use)": "A script that starts its own ranks needs --workers 1",
 }
 """By the beginning of an error."""
+_IN_USER_NAMESPACE: Final = re.compile(
+    r"^(sudo: .* must be owned by uid 0|fusermount3?: mount failed|Bad owner or permissions on /etc/)",
+    re.MULTILINE,
+)
+"""What programs print that miss root in the user namespace of ``same_path``."""
+_NAMESPACE_ADVICE: Final = (
+    "If sudo, fusermount or ssh works outside of jobs, set DISTROML_SAME_PATH=0 in the job's env"
+)
 
 
 def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
@@ -53,6 +61,8 @@ def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramE
     if advice := next((text for start, text in _ADVICE.items() if re.match(start, error)), None):
         error = f"{clip(error, MAX_ADVISED_BYTES)}. {advice}"
     said = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
+    if exit_code > 0 and not advice and _IN_USER_NAMESPACE.search(output):
+        error = f"{clip(error or said, MAX_ADVISED_BYTES)}. {_NAMESPACE_ADVICE}"
     return ProgramEnd(
         last_line="" if said.startswith("distroml: ") else clip(said, MAX_LINE_BYTES),
         exit_code=exit_code,

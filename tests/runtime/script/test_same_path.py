@@ -15,6 +15,7 @@ import pytest
 from distroml.errors import InvalidSpec
 from distroml.host import mount_point
 from distroml.local_cluster import LocalCluster
+from distroml.runtime.script.failure import end_of
 from distroml.runtime.script.programs import Launch, Program
 from distroml.runtime.script.same_path import SWITCH, SamePath, is_wanted
 from tests.integration.jobs import SLOW_NODES
@@ -166,6 +167,13 @@ def test_it_can_be_switched_off(host):
     assert not is_wanted({SWITCH: "False"})  # of a YAML file
     with pytest.raises(InvalidSpec, match=f"{SWITCH} is 'never'"):
         is_wanted({SWITCH: "never"})
+
+
+def test_a_failure_of_ssh_in_a_user_namespace_names_the_switch(tmp_path):
+    output = "Bad owner or permissions on /etc/ssh/ssh_config.d/site.conf\r\nfatal: no repository\n"
+    error = end_of(128, 0.0, tmp_path / "error.json", output).error
+    assert error.startswith("fatal: no repository. ")
+    assert f"{SWITCH}=0" in error
 
 
 MOVES = """
