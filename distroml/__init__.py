@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
     from distroml.runtime.elastic.run import elastic as elastic
     from distroml.runtime.script.telling import log as log
+    from distroml.runtime.script.telling import saved as saved
     from distroml.runtime.training.adapter import FrameworkAdapter as FrameworkAdapter
     from distroml.runtime.training.group.launched import communicator as communicator
     from distroml.runtime.training.group.rendezvous import CollectiveBroken as CollectiveBroken
@@ -51,6 +52,7 @@ _LAZY = {
     "dataset": "distroml.external.datasets",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
+    "saved": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
     "sweep": "distroml.client.python.sweeps",
 }
@@ -74,6 +76,7 @@ __all__ = [
     "dataset",
     "elastic",
     "log",
+    "saved",
     "submit",
     "sweep",
 ]

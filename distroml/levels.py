@@ -171,7 +171,6 @@ FIELDS: Final[dict[str, int]] = {
     "FolderPart.fallback": 8,
     "FolderPart.saves": 8,
     "FolderPart.inherited_ns": 8,
-    "FolderPart.survived": 8,
     "KeptFolder.set_aside": 8,
     "CommitFolder.set_aside": 8,
     "Resources.one_node": 8,

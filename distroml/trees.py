@@ -24,6 +24,8 @@ MAX_CODE_BYTES = 512 * 1024**2
 MAX_PATH_BYTES = 3072
 """Linux takes 4096, of which the directory that a tree is unpacked in needs some."""
 MAX_PART_BYTES = 255
+SET_ASIDE = ".set-aside"
+"""Among a job's files, the directory of those that restarts have taken back."""
 NAME_PATTERN = r"^[0-9a-f]{64}\Z"
 
 _NAME = re.compile(NAME_PATTERN)
@@ -34,7 +36,7 @@ _SHOWN_CHARACTERS = 200
 class Entry(
     Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, kw_only=True
 ):
-    """One file, link or empty directory."""
+    """One file, link or directory. A directory that has files needs no entry, but for its time."""
 
     path: str
     """Relative, with ``/`` between its parts."""
@@ -46,6 +48,10 @@ class Entry(
     """Where a symbolic link points."""
     modified_ns: int = 0
     """Kept for a script's files, since scripts pick the newest file by it; 0 in code."""
+
+    @property
+    def is_directory(self) -> bool:
+        return not (self.blob or self.link)
 
 
 class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):

@@ -39,7 +39,8 @@ class Witness:
             "generation": self._generation,
             "rank": int(os.environ["RANK"]),
             "pid": os.getpid(),
-            "folder": os.getcwd(),
+            # The path that a script sees is the same on all nodes.
+            "folder": os.environ.get("DISTROML_MOUNTED_FROM") or os.getcwd(),
             "code": digest_of(Path(__file__).parent),
             "submitted": os.environ[SUBMITTED],
             "save_step": step,

@@ -53,7 +53,7 @@ def files(
             )
         if action == "list":
             page = await client.files(job["job_id"], wanted or None)
-            print_json(page) if ctx.json else _show(page["files"])
+            print_json(page) if ctx.json else _show(page)
         elif output in (STDIN, "-"):
             await _print_file(client, job["job_id"], wanted)
         else:
@@ -67,8 +67,14 @@ def files(
     return 0
 
 
-def _show(listed: list[Json]) -> None:
-    print_table(("PATH", "SIZE", "MODIFIED"), map(_row, listed), empty="No files.", right=("SIZE",))
+def _show(page: Json) -> None:
+    columns = ("SIZE", "MODIFIED")
+    print_table(("PATH", *columns), map(_row, page["files"]), empty="No files.", right=("SIZE",))
+    if set_aside := page.get("set_aside"):
+        print()
+        print_table(
+            ("SET ASIDE BY RESTARTS", *columns), map(_row, set_aside), empty="", right=("SIZE",)
+        )
 
 
 def _row(file: Json) -> tuple[str, str, str]:

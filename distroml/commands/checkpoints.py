@@ -6,6 +6,7 @@ from distroml.commands.base import Command, Write
 from distroml.model import (
     Checkpoint,
     FolderPart,
+    SetAside,
 )
 from distroml.spec import JobSpec
 
@@ -84,6 +85,7 @@ class CommitFolder(Command, frozen=True, gc=False, kw_only=True):
     base: str
     node_count: int
     part: FolderPart
+    set_aside: tuple[SetAside, ...] = ()
 
 
 CheckpointCommand = (

@@ -11,7 +11,16 @@ from distroml.model.generations import Generation, Member
 from distroml.model.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
 from distroml.model.jobs import ENDURANCE_S, MAX_ENDURED_RESTARTS, Job, Preemption, Release, Result
 from distroml.model.nodes import GONE, Node, NodeStatus
-from distroml.model.saved import Checkpoint, CheckpointStatus, FolderPart, KeptFolder
+from distroml.model.saved import (
+    Basis,
+    Checkpoint,
+    CheckpointStatus,
+    FolderPart,
+    KeptFolder,
+    Moment,
+    Pattern,
+    SetAside,
+)
 from distroml.model.statuses import (
     ACTIVE,
     ADMITTED,
@@ -39,6 +48,7 @@ __all__ = [
     "TRANSITIONS",
     "WAITING",
     "WITHOUT_SLOTS",
+    "Basis",
     "Cause",
     "Checkpoint",
     "CheckpointStatus",
@@ -52,9 +62,12 @@ __all__ = [
     "JobStatus",
     "KeptFolder",
     "Member",
+    "Moment",
     "Node",
     "NodeStatus",
+    "Pattern",
     "Preemption",
     "Release",
     "Result",
+    "SetAside",
 ]

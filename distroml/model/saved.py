@@ -40,28 +40,85 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """The newest request for a checkpoint (``Job.save_request``) that its ranks had agreed on by then."""
 
 
+class Basis(StrEnum):
+    """Why a state of a working directory is taken for one that no save was in the middle of."""
+
+    START = "start"
+    """The generation began with it."""
+    STEP = "step"
+    DECLARATION = "declaration"
+    END = "end"
+    """The scripts ended in order."""
+    PATTERN = "pattern"
+    """No step has followed, but it has the files of an earlier save."""
+    PAUSE = "pause"
+    """Nothing more was written. This is only presumed."""
+
+
+class Moment(Struct, frozen=True, gc=False, kw_only=True):
+    """A state that one node's working directory had. It lasts for as long as files are only appended to."""
+
+    tree: str = ""
+    basis: Basis = Basis.START
+    since_s: float = 0.0
+    until_s: float = 0.0
+    """Both count from the meeting of the generation's ranks, so the nodes' clocks do not matter."""
+    first_step: int = 0
+    last_step: int = 0
+    """The step boundaries at which it was there, counted from the start of the generation; there may be none."""
+    is_final: bool = False
+    """The scripts left it when they ended."""
+    pattern: int = 0
+    """A checksum that is equal for saves of the same files."""
+
+
+Pattern = tuple[tuple[str, int], ...]
+"""The files of a save in the order of writing: each path without its digits, and how many a directory has of it."""
+
+
+class SetAside(Struct, frozen=True, gc=False, kw_only=True):
+    """Files that a restart took out of the working directory. Their paths begin with generation and node."""
+
+    tree: str
+    size_bytes: int = 0
+
+
 class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
-    """The whole files that one node has in the working directory of a run."""
+    """One node's working directory. A part without ``moments`` was committed by an earlier version, or below level 8."""
 
     node: str
     node_rank: int
     sequence: int
     """Grows with each commit of that node, so that a late one changes nothing."""
     tree: str
+    """Of its newest moment."""
     unfinished: tuple[str, ...] = ()
-    """Checkpoint directories that were begun there and are not in the tree."""
+    """From earlier versions: checkpoint directories that were begun there and are not in the tree."""
     sharded: tuple[str, ...] = ()
-    """Checkpoint directories that count only once every node has its files of them."""
+    """From earlier versions: checkpoint directories that count only once every node has its files of them."""
     newest: tuple[str, ...] = ()
-    """The last directory that was written there in each checkpoint series."""
+    """For traces: the last directory that was written there in each checkpoint series."""
     deleted: tuple[str, ...] = ()
-    """Checkpoint directories that are in the tree only in case no newer one is whole."""
+    """From earlier versions: checkpoint directories that are in the tree only in case no newer one is whole."""
     logs: tuple[str, ...] = ()
-    """Files that are appended to, although their names do not say so."""
+    """Files that are appended to."""
     size_bytes: int = 0
-    """Of the contents in its tree that the folder's base does not have."""
+    """Of the contents in its trees that the folder's base does not have."""
     base_bytes: int = 0
     """Of the contents in that base."""
+    moments: tuple[Moment, ...] = ()
+    """Those that a restart may still need, the oldest first."""
+    fallback: str = ""
+    """The tree to go back to if the scripts fail on the presumed moment that the generation began with."""
+    saves: tuple[Pattern, ...] = ()
+    """How its scripts have saved, for the node that takes its place."""
+    inherited_ns: int = 0
+    """Files that were modified until then came from the job that this one follows."""
+
+    @property
+    def trees(self) -> tuple[str, ...]:
+        names = (self.tree, self.fallback, *(moment.tree for moment in self.moments))
+        return tuple(dict.fromkeys(filter(None, names)))
 
 
 class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
@@ -77,14 +134,22 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
     index: int = 0
     """Log index of the last commit."""
     committed_at: float | None = None
+    set_aside: tuple[SetAside, ...] = ()
+    """From all generations."""
 
     @property
     def size_bytes(self) -> int:
         base_bytes = max((part.base_bytes for part in self.parts), default=0)
-        return base_bytes + sum(part.size_bytes for part in self.parts)
+        sizes = [one.size_bytes for one in self.parts] + [one.size_bytes for one in self.set_aside]
+        return base_bytes + sum(sizes)
+
+    @property
+    def working_trees(self) -> tuple[str, ...]:
+        """Names of the trees that a restart chooses from."""
+        names = (self.base, *(name for part in self.parts for name in part.trees))
+        return tuple(dict.fromkeys(filter(None, names)))
 
     @property
     def trees(self) -> tuple[str, ...]:
         """Names of all trees that it is made of."""
-        names = (self.base, *(part.tree for part in self.parts))
-        return tuple(dict.fromkeys(filter(None, names)))
+        return tuple(dict.fromkeys((*self.working_trees, *(one.tree for one in self.set_aside))))

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from distroml.model import Job, KeptFolder
 from distroml.runtime.blobs import downloads
 from distroml.runtime.blobs.cluster import Blobs
-from distroml.runtime.folder.union import union
+from distroml.runtime.folder.union import as_listed
 from distroml.trees import Entry, Tree
 
 
@@ -17,20 +17,22 @@ class JobFiles:
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
-        self._last: tuple[KeptFolder, Tree] | None = None
+        self._last: tuple[tuple[KeptFolder, bool], Tree] | None = None
         """Cached because a directory download asks for the same tree once per file."""
 
     async def tree(self, job: Job) -> Tree:
         if job.folder is None:
             return Tree()
-        if self._last is not None and self._last[0] == job.folder:
+        key = (job.folder, job.terminal)
+        if self._last is not None and self._last[0] == key:
             return self._last[1]
         fetcher = self._blobs.fetcher
         parts = {
             name: await fetcher.tree(name, fetcher.search(name, job)) for name in job.folder.trees
         }
-        self._last = (job.folder, await asyncio.to_thread(union, job.folder, parts))
-        return self._last[1]
+        tree = await asyncio.to_thread(as_listed, job.folder, parts, has_ended=job.terminal)
+        self._last = (key, tree)
+        return tree
 
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]:
         return downloads.contents(self._blobs, job, entry)

@@ -18,6 +18,9 @@ from distroml.consensus.handlers.change import (
 from distroml.consensus.state import ClusterState
 from distroml.model import ACTIVE, KeptFolder
 
+MAX_SET_ASIDE: Final = 256
+"""Trees of a job. What is set aside beyond them stays on its node."""
+
 
 def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolder) -> Change:
     job = current_job(state, command.job_id, command.generation, *ACTIVE, outgoing=True)
@@ -29,7 +32,12 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
         )
     # The new base includes everything valid from the earlier parts.
     if command.since > folder.since:
-        folder = KeptFolder(since=command.since, base=command.base, node_count=command.node_count)
+        folder = KeptFolder(
+            since=command.since,
+            base=command.base,
+            node_count=command.node_count,
+            set_aside=folder.set_aside,
+        )
     if any(one.node == part.node and one.sequence >= part.sequence for one in folder.parts):
         return Change(state, job_id=job.job_id)
     others = (one for one in folder.parts if one.node != part.node)
@@ -37,6 +45,9 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
     folder = replace(folder, parts=parts, index=context.index)
     if state.level >= 5:
         folder = replace(folder, committed_at=context.at)
+    if state.level >= 8:
+        set_aside = tuple(dict.fromkeys((*folder.set_aside, *command.set_aside)))
+        folder = replace(folder, set_aside=set_aside[:MAX_SET_ASIDE])
     # Not stamped as a change: a script that writes files must not put off what is timed from the job's last one.
     return Change(with_job(state, replace(job, folder=folder)), job_id=job.job_id)
 

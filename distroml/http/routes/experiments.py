@@ -22,6 +22,7 @@ from distroml.http.job_pages import JobsQuery, in_turns, selected, with_views
 from distroml.http.limits import Read
 from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.table import Access, Answer, Call, Route, json_response, newest_of
+from distroml.http.views.files import without_set_aside
 from distroml.http.views.jobs import not_finite, with_result
 from distroml.http.writes import body_as
 from distroml.misspelt import meant
@@ -112,7 +113,7 @@ async def get_run(call: Call, query: Read) -> web.StreamResponse:
         tree = await call.services.job_files.tree(job)
     except (FilesAway, FilesLost, StoreError) as error:
         return json_response(run_detail(job, run, (), error.detail))
-    return json_response(run_detail(job, run, tree.entries, None))
+    return json_response(run_detail(job, run, without_set_aside(tree), None))
 
 
 async def compare(call: Call, query: Read) -> web.StreamResponse:

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from distroml.errors import NotFound
 from distroml.http.views.jobs import Timestamp, timestamp
-from distroml.trees import Entry, Tree
+from distroml.trees import SET_ASIDE, Entry, Tree, is_within
 
 MAX_LINKS = 40
 """Most links followed in one path, as in Linux."""
@@ -34,11 +34,22 @@ class JobFileList(Struct, frozen=True, kw_only=True):
     total_files: Annotated[int, Meta(description="on all pages")]
     size_bytes: Annotated[int, Meta(description="of all pages")]
     next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+    set_aside: Annotated[
+        list[JobFile],
+        Meta(
+            description=f"the first files that restarts took back, if no path was asked for; the path {SET_ASIDE} lists all"
+        ),
+    ] = []
+
+
+def without_set_aside(tree: Tree) -> list[Entry]:
+    return [one for one in tree.entries if not is_within(one.path, SET_ASIDE)]
 
 
 def file_list(job_id: str, tree: Tree, *, path: str, after: str, limit: int) -> JobFileList:
     """What is at or below ``path``, starting after the path ``after``."""
-    found = _below(tree, "/".join(_parts(path)))
+    path = "/".join(_parts(path))
+    found = _below(tree, path) if path else without_set_aside(tree)
     rest = [entry for entry in found if entry.path > after]
     return JobFileList(
         job_id=job_id,
@@ -46,6 +57,7 @@ def file_list(job_id: str, tree: Tree, *, path: str, after: str, limit: int) -> 
         total_files=len(found),
         size_bytes=sum(entry.size_bytes for entry in found),
         next_cursor=rest[limit - 1].path if len(rest) > limit else None,
+        set_aside=[] if path else [_view(entry) for entry in _below(tree, SET_ASIDE)[:limit]],
     )
 
 

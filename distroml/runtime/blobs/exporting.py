@@ -6,23 +6,26 @@ import contextlib
 import os
 from pathlib import Path
 
-from distroml.model import Job
+from distroml.model import Job, KeptFolder
 from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
 from distroml.runtime.checkpoint.stores.publishing import sync_directory
 from distroml.trees import Entry, Tree
 
 
 def export_folder(blobs: BlobDirectory, job: Job) -> None:
-    """Put each node's part that is whole here into ``<job>/<run>/files/<node>`` beside the blobs. Blocking; can be repeated.
+    """Put what is whole here beside the blobs: each node's part into ``<job>/<run>/files/<node>``, and what was set aside into
+    ``<job>/<run>/set-aside``. Blocking; can be repeated.
 
     Raises:
         OSError: the disk failed.
     """
-    for part in job.folder.parts if job.folder else ():
+    folder, run = job.folder or KeptFolder(), Path(job.job_id, job.run_id)
+    places = [(part.tree, run / "files" / part.node) for part in folder.parts]
+    for name, place in places + [(one.tree, run / "set-aside") for one in folder.set_aside]:
         with contextlib.suppress(MissingBlob):
-            tree = blobs.read_tree(part.tree)
+            tree = blobs.read_tree(name)
             if not blobs.missing(tree.blobs):
-                _export_tree(blobs, tree, Path(job.job_id, job.run_id, "files", part.node))
+                _export_tree(blobs, tree, place)
 
 
 def _export_tree(blobs: BlobDirectory, tree: Tree, place: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 from collections import Counter
@@ -9,12 +10,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from blake3 import blake3
+
 from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import NeedCode, WorkerPlan
 from distroml.runtime.folder.layout import Check, RunDirectory, locked, remove
 from distroml.runtime.folder.union import Entries, by_path, parents_of
-from distroml.trees import Entry, name_of
+from distroml.trees import Entry
 
 MAX_FETCHES = 8
 """Limit for one blob. Damage is detected only when a blob is read, so many may be fetched one after the other."""
@@ -34,7 +37,7 @@ def unpack_code(plan: WorkerPlan, link: ControlLink, check: Check) -> Path:
     def unpack() -> None:
         for entry in shipped(plan, link, check).values():
             check()
-            if not _has_contents(run.code / entry.path, entry):
+            if not has_contents(run.code / entry.path, entry):
                 place(entry, run.code, blobs)
 
     with locked(run.code.with_suffix(".lock"), check):
@@ -66,13 +69,9 @@ def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
         fetch()
 
 
-def place(entry: Entry, root: Path, blobs: BlobDirectory, *, in_place: bool = False) -> None:
+def place(entry: Entry, root: Path, blobs: BlobDirectory) -> None:
     """Make an entry below ``root``, replacing whatever is in its way. Nothing is written through a
-    link.
-
-    Args:
-        in_place: keep the inode, so that a process that has the file open can keep using it.
-    """
+    link."""
     for parent in reversed([root / one for one in parents_of(entry.path)]):
         _make_directory(parent)
     path = root / entry.path
@@ -80,10 +79,13 @@ def place(entry: Entry, root: Path, blobs: BlobDirectory, *, in_place: bool = Fa
         remove(path)
         path.symlink_to(entry.link)
     elif entry.blob:
-        if not in_place or path.is_symlink() or not path.is_file():
-            remove(path)
-        with path.open("wb") as file:
-            file.writelines(blobs.chunks(entry.blob))
+        remove(path)
+        try:
+            with path.open("wb") as file:
+                file.writelines(blobs.chunks(entry.blob))
+        except MissingBlob:
+            path.unlink()  # or the next attempt would take it for a script's
+            raise
         if entry.executable:
             path.chmod(0o755)
     else:
@@ -98,7 +100,7 @@ def _make_directory(path: Path) -> None:
         path.mkdir()
 
 
-def _has_contents(path: Path, entry: Entry) -> bool:
+def has_contents(path: Path, entry: Entry) -> bool:
     try:
         if entry.link:
             return path.readlink() == Path(entry.link)
@@ -106,6 +108,9 @@ def _has_contents(path: Path, entry: Entry) -> bool:
             path.lstat().st_size == entry.size_bytes
             and os.access(path, os.X_OK) == entry.executable
         )
-        return alike and name_of(path.read_bytes()) == entry.blob
+        if not alike or path.is_symlink():
+            return False
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, blake3).hexdigest() == entry.blob  # type: ignore[arg-type]
     except OSError:
         return False

@@ -15,11 +15,27 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-from distroml.runtime.folder.saves import Stamp
-from distroml.runtime.folder.scanning import stamp_of
+from distroml.host.mount_point import mount_point_of
+from distroml.runtime.folder.scanning import Stamp, stamp_of
+from distroml.runtime.script.inside.line import FILE_CLOCK
 
 RETRY_S = 0.001
+
+
+class Holder(NamedTuple):
+    """A process that has a file open for writing."""
+
+    pid: int
+    appends: bool = False
+    reads: bool = False
+    maps: bool = False
+
+
+def file_time_ns() -> int:
+    """No file that is changed from now on gets an earlier time."""
+    return time.clock_gettime_ns(FILE_CLOCK)
 
 
 class Held:
@@ -54,14 +70,23 @@ class Held:
             time.sleep(RETRY_S)
         return True
 
-    def has_changed(self) -> bool:
-        """Whether it has changed since ``freeze``: the kernel breaks a lease that blocks a writer
-        for too long."""
-        return self._stamp() != self.stamp
+    def restamp(self) -> Stamp:
+        """Its stamp by now. The kernel breaks a lease that blocks a writer for too long."""
+        self.stamp = self._stamp()
+        return self.stamp
 
-    def is_appended_to(self) -> bool:
-        """Whether a process has it open for appending. Takes milliseconds."""
-        return any(flags & os.O_APPEND for flags in _open_flags(self._path))
+    def holders(self) -> list[Holder]:
+        """Takes milliseconds."""
+        status = os.fstat(self.descriptor)
+        found = [
+            Holder(pid, bool(flags & os.O_APPEND), bool(flags & os.O_RDWR))
+            for pid, flags in _open_flags(self._path.name, status)
+            if flags & os.O_ACCMODE
+        ]
+        # A map outlasts the descriptor that it was made from.
+        pids = [one.pid for one in found if one.reads] if found else _pids()
+        mapping = (pid for pid in pids if _maps(pid, self._path.name, status.st_ino))
+        return found + [Holder(pid, reads=True, maps=True) for pid in mapping]
 
     def _lease(self) -> bool:
         try:
@@ -75,14 +100,15 @@ class Held:
                 os.fstat(self.descriptor).st_dev
             ):
                 return False
-            return not any(flags & os.O_ACCMODE for flags in _open_flags(self._path))
+            opened = _open_flags(self._path.name, os.fstat(self.descriptor))
+            return not any(flags & os.O_ACCMODE for _, flags in opened)
         self.stamp = self._stamp()
         return True
 
     def portable_link(self, path: str) -> str:
         """The link's target, relative if it lies in the folder in which this is ``path``: another node has that elsewhere."""
         root = self._path.parents[path.count("/")]
-        for known_as in (root.absolute(), root.resolve()):
+        for known_as in (root.absolute(), root.resolve(), mount_point_of(os.geteuid()) / root.name):
             if Path(self.link).is_relative_to(known_as):
                 return os.path.relpath(self.link, (known_as / path).parent)
         return self.link
@@ -103,13 +129,28 @@ def _is_remote(device: int) -> bool:
     )
 
 
-def _open_flags(path: Path) -> Iterator[int]:
-    """How each process that has a file open has opened it."""
-    wanted = str(path.resolve())
-    for pid in filter(str.isdigit, os.listdir("/proc")):
+def _pids() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
+    """Each process that has a file open, and how it has opened it."""
+    for pid in _pids():
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
             for one in descriptors:
                 with contextlib.suppress(OSError):
-                    if os.readlink(one.path) == wanted:
+                    # Scripts have it at another path. The name spares a look at files that may be remote.
+                    is_named_so = os.path.basename(os.readlink(one.path)) == name
+                    if is_named_so and os.path.samestat(one.stat(), wanted):
                         told = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
-                        yield int(told.partition("flags:")[2].split()[0], 8)
+                        yield pid, int(told.partition("flags:")[2].split()[0], 8)
+
+
+def _maps(pid: int, name: str, inode: int) -> bool:
+    """Whether a process can write to a file through its memory."""
+    try:
+        maps = Path(f"/proc/{pid}/maps").read_bytes()
+    except OSError:
+        return False
+    lines = maps.splitlines() if os.fsencode(name) in maps else ()
+    return any(one[1] == b"rw-s" and int(one[4]) == inode for one in map(bytes.split, lines))

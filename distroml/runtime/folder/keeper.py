@@ -1,36 +1,47 @@
-"""Scans a working directory, and copies the files that were completed since the last scan."""
+"""Looks at a working directory, and keeps it as a new version at moments at which no save is under way."""
 
 from __future__ import annotations
 
-import contextlib
+import math
 import time
-from collections import defaultdict
-from collections.abc import Collection
-from itertools import islice
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import NamedTuple
 
-from distroml import trees
-from distroml.model import KeptFolder
-from distroml.runtime.folder import names, saves
-from distroml.runtime.folder.deletions import Deletions, still_needed
-from distroml.runtime.folder.formats import is_complete
-from distroml.runtime.folder.holding import Held
-from distroml.runtime.folder.ledger import Ledger
-from distroml.runtime.folder.logs import Logs, is_note
+from msgspec.structs import replace
+
+from distroml.model import Basis, Moment
+from distroml.runtime.folder import saves
+from distroml.runtime.folder.boundaries import Boundaries, Ranks
+from distroml.runtime.folder.capturing import Capturer
+from distroml.runtime.folder.changes import Changes, Finder
+from distroml.runtime.folder.ledger import Ledger, Version
 from distroml.runtime.folder.notices import Notices
-from distroml.runtime.folder.pending import Pending
-from distroml.runtime.folder.saves import Save, Since, Stamps
-from distroml.runtime.folder.scanning import Listing, Scanner
-from distroml.runtime.folder.union import Entries, up_to
+from distroml.runtime.folder.pauses import RESTLESS_S, Pauses
+from distroml.runtime.folder.saves import PATIENCE_S, QUIET_S, Written
+from distroml.runtime.folder.scanning import Scanner
+from distroml.runtime.folder.union import Entries
 from distroml.runtime.folder.versions import Versions
-from distroml.runtime.folder.writers import Scripts, Writers
+from distroml.runtime.folder.writers import Scripts, Writers, runs
 
-MAX_HELD = 256
-"""Files of one save that are held still at once; further ones are copied in turn."""
-CATCH_S = 0.1
-"""How long a look waits for the gap between two writes of a file that is hardly ever closed."""
+EVERY_S, BYTES_PER_S = 1.0, 1024**2
+"""Without a save, logs and maps are kept this often. They are copied as a whole, so large ones less often."""
+HOLD_PARTS = 100
+"""And no more often than after this many times as long as the ranks were held for it."""
+SLOW_BYTES_PER_S = 20e6
+STILL_S = 0.02
+"""Where nothing holds the scripts: a line that is appended just before a file is rewritten belongs to that."""
 RETRY_S = 5.0
-ANNOUNCED_S = 5.0
-"""By then every node that writes into a series of checkpoint directories has said so in a commit."""
+
+
+class Left(NamedTuple):
+    """What the scripts have left in the directory."""
+
+    changes: Changes
+    basis: Basis
+    doubt: str = ""
+    """Why it is in the middle of a save, as a clause; empty if nothing says so."""
+    torn: Collection[str] = ()
 
 
 class Keeper:
@@ -46,332 +57,339 @@ class Keeper:
         scanner: Scanner,
         versions: Versions,
         writers: Writers,
+        boundaries: Boundaries,
         pinned: Collection[str],
         notices: Notices,
     ) -> None:
-        self._ledger, self._scanner, self._versions = ledger, scanner, versions
-        self._writers, self._pinned, self._notices = writers, pinned, notices
-        self._pending = Pending()
-        self._due_s: dict[str, float] = {}
-        """When a group is tried again for which there was no room."""
-        self._deletions = Deletions()
-        self._open_since_s: dict[str, float] = {}
-        self._logs = Logs(ledger, versions, writers)
-        self._scripts, self._stepped_ns, self._now_s = Scripts.RUNNING, 0, 0.0
-        self._kept: dict[str, Entries] = {}
-        """The ledger's entries by group, without logs."""
-        self.in_use: set[str] = set()
-        """Files that the last look found open, or left for later, and that a restart leaves as they are."""
+        self._ledger, self._writers, self._boundaries = ledger, writers, boundaries
+        self._notices = notices
+        self.finder = Finder(ledger, scanner, versions, pinned, notices)
+        self.capturer = Capturer(ledger, scanner, versions, notices)
+        self._pauses = Pauses()
+        self._ongoing_due_s = self._hold_due_s = self._retry_s = 0.0
+        self._kept_ns = ledger.accepted_ns
+        self.has_unkept_save = False
+        self.is_waiting = False
+        """Whether it expects to keep something soon."""
+        self.problem: OSError | None = None
+        """Why the last attempt to keep something failed."""
 
-    @property
-    def is_waiting(self) -> bool:
-        """Whether a save is under way."""
-        groups = self._pending.groups.values()
-        return any(self._now_s - one.changed_s <= saves.QUIET_S for one in groups)
+    # --- while the scripts run ---
 
-    @property
-    def has_doubts(self) -> bool:
-        """Whether files other than logs differ from what is kept."""
-        return any(self._changes(self._scanner.scan().files)[0])
+    def look(self) -> None:
+        # Before the scan: later steps would say nothing about files that the scan missed.
+        ranks, now_s = self._living_ranks(), time.monotonic()
+        asks = False
+        try:
+            self._ledger.declares |= ranks.declares
+            changes = self.finder.find()
+            self.finder.probe(changes, ranks, self._writers)
+            self.has_unkept_save, self.is_waiting = changes.has_save, False
+            if not changes.has_save:
+                self._prolong(ranks, now_s)
+            if ranks.training or now_s - self._ledger.began_s >= PATIENCE_S:
+                self._drop_fallback()
+            if self._is_due(changes, ranks, now_s) and not self._keep(changes, ranks, now_s):
+                asks = bool(ranks.training) and not ranks.are_held and now_s >= self._hold_due_s
+        finally:
+            if not asks:
+                self._boundaries.release(ranks)
+        if asks and not all(one.hold_at > one.steps for one in ranks.training):
+            self._boundaries.release(ranks)
+            self._boundaries.ask(self._boundaries.read(), self._stride(now_s))
 
-    def look(self, scripts: Scripts, committed: KeptFolder | None = None) -> Listing:
-        """Keep what is whole; returns what is on disk.
+    def _living_ranks(self) -> Ranks:
+        began_s, ranks = time.monotonic(), self._boundaries.gather()
+        if any(one.waits_at for one in ranks.processes) and not ranks.are_held:
+            self._hold_due_s = time.monotonic() + 10 * (time.monotonic() - began_s)
+        ended = [one for one in ranks.processes if not runs(one.pid)]
+        if ended and self._writers.are_well():  # such as the first program of a shell script
+            self._boundaries.forget(ended)
+            return Ranks(tuple(one for one in ranks.processes if one not in ended))
+        return ranks
+
+    def _is_due(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
+        if ranks.declares:
+            return True
+        if now_s < self._retry_s:
+            return False
+        if changes.has_save:
+            return not self._ledger.declares
+        return bool(changes) and (now_s >= self._ongoing_due_s or ranks.are_held)
+
+    def _keep(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
+        """Keep the directory as it is, if this is a moment for that."""
+        ledger = self._ledger
+        # A map changes without its time.
+        has_maps = not ledger.in_place.isdisjoint(changes.ongoing)
+        if ranks.declares:
+            return self._take(changes, Basis.DECLARATION, ranks, now_s)
+        if changes.changed_ns < ledger.accepted_ns and not has_maps:
+            return self._take(changes, ledger.accepted, ranks, now_s)
+        has_passed = changes.changed_ns < ranks.passed_ns and not has_maps
+        if not changes.open and (has_passed or (ranks.are_held and not ranks.is_saving)):
+            return self._take(changes, Basis.STEP, ranks, now_s)
+        if not changes.has_save:
+            is_training = _age_s(ranks.passed_ns) < QUIET_S
+            return not is_training and self._take(changes, Basis.PAUSE, ranks, now_s)
+        return self._keep_after_pause(changes, ranks, now_s)
+
+    def _keep_after_pause(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
+        quiet_s, pauses = _age_s(changes.saved_ns), self._pauses
+        pauses.see(now_s, quiet_s, changes.saved_ns)
+        self.is_waiting = quiet_s <= QUIET_S
+        needed_s = pauses.needed_s(now_s)
+        if ranks.training:
+            # Boundaries are better, unless steps have gone on for long without one that could be used.
+            has_stepped = ranks.steps > self._ledger.versions[-1].moment.last_step + 1
+            is_overdue = pauses.waited_s(now_s) >= PATIENCE_S and has_stepped
+            if ranks.is_saving and not is_overdue:
+                return False
+            needed_s = needed_s if is_overdue else QUIET_S
+        if needed_s == 0:
+            return self._take(changes, Basis.PAUSE, ranks, now_s, catch_s=RESTLESS_S)
+        since_ns = max(ranks.passed_ns, self._ledger.accepted_ns)
+        is_repeated = saves.is_repeated(changes.save_since(since_ns), self._ledger.saves)
+        if changes.open or quiet_s < (RESTLESS_S if is_repeated else needed_s):
+            return False
+        is_settled = quiet_s >= PATIENCE_S or (pauses.is_habit and not ranks.training)
+        if not is_settled and (
+            self.finder.torn(changes, since_ns) or self._unlike_before(changes, since_ns)
+        ):
+            return False
+        return self._take(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, ranks, now_s)
+
+    def _take(
+        self, changes: Changes, basis: Basis, ranks: Ranks, now_s: float, catch_s: float = 0.0
+    ) -> bool:
+        ledger, is_held = self._ledger, ranks.are_held
+        maps_bytes = _size_bytes(changes, ledger.in_place)
+        if is_held:
+            self._boundaries.prolong(ranks, RETRY_S + maps_bytes / SLOW_BYTES_PER_S)
+        released_s = now_s
+
+        def release() -> None:
+            nonlocal released_s
+            self._boundaries.release(ranks)
+            released_s = time.monotonic()
+
+        is_overdue = self._pauses.waited_s(now_s) >= PATIENCE_S
+        entries = self._capture(
+            partial(
+                self.capturer.capture,
+                changes,
+                is_still=partial(self._is_still, changes, basis, is_held=is_held),
+                frozen=release,
+                catch_s=catch_s,
+                checks_maps=not (is_held or is_overdue or ranks.declares),
+            )
+        )
+        ongoing_bytes = _size_bytes(changes, changes.ongoing)
+        held_s = released_s - now_s if is_held else 0.0
+        self._ongoing_due_s = now_s + max(EVERY_S, ongoing_bytes / BYTES_PER_S, HOLD_PARTS * held_s)
+        if entries is not None:
+            self._record(changes, entries, basis, ranks, now_s)
+        return entries is not None
+
+    def _is_still(self, changes: Changes, basis: Basis, *, is_held: bool) -> bool:
+        if is_held:
+            ranks = self._boundaries.read()
+            return ranks.are_held and not ranks.is_saving
+        if basis in (Basis.PAUSE, Basis.PATTERN) and changes.ongoing:
+            time.sleep(STILL_S)
+        # A process that is killed closes its files like one that is done with them.
+        return basis is Basis.STEP or self._writers.are_well()
+
+    def _stride(self, now_s: float) -> int:
+        """Nodes that rewrite files in each step must keep the same steps. Powers of two give that without a word between them."""
+        ledger = self._ledger
+        last = ledger.versions[-1].moment
+        if (
+            ledger.node_count == 1
+            or last.basis is not Basis.STEP
+            or last.last_step > last.first_step
+        ):
+            return 1
+        steps = self._boundaries.read().steps - last.first_step
+        elapsed_s = now_s - ledger.began_s - last.since_s
+        if elapsed_s >= QUIET_S:
+            return 1
+        return 1 << int(math.log2(max(1.0, steps / max(elapsed_s, RESTLESS_S) * EVERY_S)))
+
+    def _prolong(self, ranks: Ranks, now_s: float) -> None:
+        """The newest version still holds."""
+        ledger = self._ledger
+        moment, entries = ledger.versions[-1].moment, ledger.entries
+        moment = replace(moment, until_s=now_s - ledger.began_s, last_step=ranks.steps)
+        ledger.versions[-1] = Version(moment, entries)
+        if moment.basis in (Basis.PAUSE, Basis.PATTERN) and ranks.passed_ns > self._kept_ns:
+            self._confirm(Basis.STEP, ranks)
+        self._pauses.settle()
+
+    def _drop_fallback(self) -> None:
+        if self._ledger.fallback is not None:
+            self._ledger.fallback = None
+            self._ledger.revision += 1
+
+    # --- once they have ended ---
+
+    def assess(self, scripts: Scripts) -> Left:
+        """Whether the scripts have ended in the middle of a save. Without evidence for that, they have not."""
+        ledger, ranks, changes = self._ledger, self._boundaries.read(), self.finder.find()
+        if scripts is Scripts.DONE:
+            return Left(changes, Basis.END)
+        since_ns = max(ranks.passed_ns, ranks.declared_ns, ledger.accepted_ns)
+        if not changes.has_save:
+            return Left(changes, ledger.versions[-1].moment.basis)
+        if changes.saved_ns < since_ns:
+            known = {ranks.passed_ns: Basis.STEP, ranks.declared_ns: Basis.DECLARATION}
+            if not ledger.declares or changes.saved_ns < ranks.declared_ns:
+                return Left(changes, known.get(since_ns, ledger.accepted))
+        save = changes.save_since(since_ns)
+        first_ns = min((one.modified_ns for one in save if one.modified_ns), default=0)
+        if scripts is Scripts.STOPPED and self._writers.chose_to_write(first_ns):
+            if all(self.finder.is_complete(path) is not False for path in changes.written):
+                return Left(
+                    changes, Basis.END
+                )  # a save in answer to a stop may be unlike all before
+        torn = self.finder.torn(changes, since_ns)
+        if scripts is Scripts.STOPPED:
+            torn = [path for path in torn if self.finder.is_complete(path) is False]
+        is_repeated = saves.is_repeated(save, ledger.saves)
+        doubt = f"{min(torn)} was being written" if torn else self._doubt(changes, ranks, since_ns)
+        is_first = (
+            scripts is Scripts.KILLED and not is_repeated and _age_s(changes.saved_ns) < QUIET_S
+        )
+        if not doubt and is_first and (directory := saves.numbered_directory(save)):
+            doubt = f"{directory}/ was being filled"
+        return Left(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
+
+    def keep_left(self, left: Left, *, copies_ongoing: bool = True, is_final: bool = True) -> bool:
+        """Make what the scripts have left the newest version; False where that cannot be done.
 
         Args:
-            committed: as last heard; None: not known.
+            is_final: all scripts of the node have ended.
         """
-        ledger = self._ledger
-        # Sample these before the scan: later values would say nothing about files that the scan
-        # missed.
-        self._scripts, self._stepped_ns, self._now_s = (
-            scripts,
-            self._writers.stepped_ns(),
-            time.monotonic(),
+        ranks, now_s, changes = self._boundaries.read(), time.monotonic(), left.changes
+        if changes.has_save or (changes and copies_ongoing):
+            entries = self._capture(partial(self.capturer.capture, changes))
+            if entries is None and self.problem is None:  # as after a directory was left out
+                changes = self.finder.find()
+                entries = self._capture(partial(self.capturer.capture, changes))
+            if entries is None:
+                return False
+            self._record(changes, entries, left.basis, ranks, now_s)
+        self._prolong(ranks, now_s)
+        moment = self._ledger.versions[-1].moment
+        basis = Basis.END if left.basis is Basis.END else moment.basis
+        self._ledger.versions[-1] = Version(
+            replace(moment, basis=basis, is_final=is_final), self._ledger.entries
         )
-        self._due_s = {key: at_s for key, at_s in self._due_s.items() if at_s > self._now_s}
-        self.in_use = set()
-        listing = self._scanner.scan()
-        groups, logs = self._changes(listing.files)
-        self._pending.retain(groups)
-        self._kept = defaultdict(dict)
-        for path, entry in ledger.entries.items() if groups else ():
-            if not self._ledger.is_log(path):
-                self._kept[names.group_of(path)][path] = entry
-        for group, files in groups.items():
-            self._pending.see(group, files, self._now_s)
-        for group in sorted(
-            groups, key=lambda one: max(s.modified_ns for s in groups[one].values())
+        self._ledger.revision += 1
+        return True
+
+    def _doubt(self, changes: Changes, ranks: Ranks, since_ns: int) -> str:
+        if self._ledger.declares:
+            return "distroml.saved() was not called after the last write"
+        if _age_s(changes.saved_ns) >= PATIENCE_S:
+            return ""
+        if ranks.is_saving and self._ledger.versions[-1].moment.basis is not Basis.PAUSE:
+            return "a thread was saving"
+        return self._unlike_before(changes, since_ns)
+
+    def _unlike_before(self, changes: Changes, since_ns: int) -> str:
+        ledger, save = self._ledger, changes.save_since(since_ns)
+        if path := saves.awaited(save, ledger.saves):
+            return f"{path.replace('#', '*')} had yet to follow, going by earlier saves"
+        if path := saves.shrunk(save, ledger.entries):
+            return f"{path} was much smaller than before"
+        deleted = [path for path, at_ns in changes.deleted.items() if at_ns >= since_ns]
+        if not save and (
+            path := saves.unreplaced(
+                deleted, [*changes.listing.files, *changes.listing.directories]
+            )
         ):
-            self._try(group, groups[group])
-        for path, stamp in logs.items():
-            if self._is_unfinished(
-                names.group_of(path)
-            ):  # a log alone must not bring the directory back
-                ledger.entries.pop(path, None)
-                ledger.settled.pop(path, None)
-            else:
-                self._try(path, {path: stamp})
-        self._forget_deleted(listing.files, committed)
-        self._tidy(listing)
-        return listing
+            return f"{path} was deleted, and nothing had taken its place"
+        return ""
 
-    def _changes(self, files: Stamps) -> tuple[dict[str, Stamps], Stamps]:
-        """What differs from the kept versions: saves by group, and logs."""
-        groups: dict[str, Stamps] = defaultdict(dict)
-        logs = {}
-        for path, stamp in files.items():
-            if self._ledger.settled.get(path) == stamp or path in self._pinned:
-                continue
-            if problem := trees.path_problem(path):
-                self._notices.say("name", f"{path!r} is not kept: it {problem}")
-                self.in_use.add(path)
-            elif self._ledger.is_log(path):
-                logs[path] = stamp
-            else:
-                groups[names.group_of(path)][path] = stamp
-        for path in self._ledger.entries.keys() & files.keys() if groups else ():
-            if (
-                self._ledger.is_log(path)
-                and names.checkpoint_of(path)
-                and names.group_of(path) in groups
-            ):
-                logs[path] = files[path]
-        return groups, logs
+    # --- versions ---
 
-    def _is_unfinished(self, group: str) -> bool:
-        """Whether it is a checkpoint directory that was begun, and never whole."""
-        return (
-            group in self._pending.groups
-            and not self._kept[group]
-            and bool(names.checkpoint_of(group))
-        )
-
-    def _try(self, group: str, files: Stamps) -> None:
-        if self._scripts is Scripts.RUNNING and group in self._due_s:
-            return
-        if self._scripts is Scripts.KILLED and files.items() <= self._ledger.unkept.items():
-            return
+    def _capture(self, capture: Callable[[], Entries | None]) -> Entries | None:
         try:
-            if group in files and self._ledger.is_log(group):
-                self._keep_log(group)
-            else:
-                self._keep_save(group, files)
-        except (FileNotFoundError, NotADirectoryError):
-            pass  # the script was faster
-        except (OSError, UnicodeError) as error:
-            self._ledger.unkept |= files
-            self._due_s[group] = self._now_s + RETRY_S
+            entries, self.problem = capture(), None
+        except OSError as error:
+            self._retry_s, self.problem = time.monotonic() + RETRY_S, error
             self._notices.say(
                 "room",
-                f"{min(files)} is not kept, and would be lost with this node: {getattr(error, 'strerror', error)}. "
+                f"the newest files are not kept, and would be lost with this node: {error.strerror or error}. "
                 "Make room, or leave out with 'keep' what is not needed.",
             )
+            return None
+        return entries
 
-    def _keep_log(self, path: str) -> None:
-        with Held(self._scanner.root / path) as file:
-            if not self._logs.keep(path, file, self._scripts):
-                self.in_use.add(path)
-
-    # --- saves ---
-
-    def _keep_save(self, group: str, listed: Stamps) -> None:
-        self._withdraw_presumed(group, listed)
-        with contextlib.ExitStack() as stack:
-            root = self._scanner.root
-            held = {
-                path: stack.enter_context(Held(root / path)) for path in islice(listed, MAX_HELD)
-            }
-            files, complete = {}, {}
-            for path in sorted(listed, key=lambda path: path in self._ledger.opened):
-                with self._opened(path, held) as file:
-                    is_open = not file.freeze(self._patience_s(group, path))
-                    if self._logs.acts_as_one(
-                        path, file, is_open=is_open, grows=self._pending.grows(group, self._now_s)
-                    ):
-                        self._ledger.logs.add(path)
-                        self._keep_log(path)
-                    elif is_open:
-                        self._ledger.opened.add(path)
-                        self.in_use.add(path)
-                    else:
-                        files[path], complete[path] = file.stamp, self._is_complete(path, file)
-            if not files or not self._were_closed(files, complete):
-                return
-            if not self.in_use.isdisjoint(listed) and not self._stays_open(group, files):
-                return
-            save = self._save_of(group, files, complete)
-            if self._is_over(group, save, as_listed=files.items() <= listed.items()):
-                self._copy(group, save, held)
-
-    def _opened(self, path: str, held: dict[str, Held]) -> contextlib.AbstractContextManager[Held]:
-        return (
-            contextlib.nullcontext(held[path]) if path in held else Held(self._scanner.root / path)
+    def _record(
+        self, changes: Changes, entries: Entries, basis: Basis, ranks: Ranks, now_s: float
+    ) -> None:
+        ledger, until_s = self._ledger, now_s - self._ledger.began_s
+        ledger.revision += 1
+        self.has_unkept_save = self.is_waiting = False
+        if not changes.has_save:
+            ledger.versions[-1] = Version(ledger.versions[-1].moment, entries)
+            if basis is Basis.DECLARATION:
+                self._confirm(basis, ranks)
+            return
+        # Other nodes have written their shares by the time of a boundary, not by that of this node's last write.
+        is_at_boundary, last = basis is Basis.STEP, ledger.versions[-1].moment
+        since_s = (
+            until_s
+            if is_at_boundary
+            else time.monotonic() - ledger.began_s - _age_s(changes.saved_ns)
         )
-
-    def _patience_s(self, group: str, path: str) -> float:
-        known = self._pending.groups[group]
-        is_busy = known.changes >= saves.HABIT and known.changed_s == self._now_s
-        return CATCH_S if is_busy and (names.is_state(path) or path in self._ledger.closed) else 0.0
-
-    def _stays_open(self, group: str, closed: Stamps) -> bool:
-        """Whether the open files of a group, such as a memory map, have nothing to do with the others."""
-        if self._scripts is Scripts.DONE:
-            return True
-        open_s = self._now_s - self._open_since_s.setdefault(group, self._now_s)
-        return (
-            open_s >= saves.PATIENCE_S
-            and not names.numbered(group[:-1])
-            and self._stepped(closed) is not False
+        moment = Moment(
+            basis=basis,
+            since_s=max(since_s, last.until_s),
+            until_s=until_s,
+            first_step=ranks.steps + (not is_at_boundary),
+            last_step=ranks.steps,
         )
+        ledger.versions.append(Version(moment, entries))
+        self._kept_ns = changes.saved_ns
+        self._pauses.settle()
+        self._confirm(basis, ranks)
 
-    def _is_complete(self, path: str, file: Held) -> bool | None:
-        if file.link or self._scripts is Scripts.DONE:
-            return True
+    def _confirm(self, basis: Basis, ranks: Ranks) -> None:
+        """Say why the newest version is whole, and learn from it how the scripts save."""
         ledger = self._ledger
-        complete = is_complete(path, file.descriptor, file.stamp.size_bytes)
-        is_new = not (path in ledger.settled or path in ledger.opened or names.is_state(path))
-        return True if complete is None and is_new and is_note(file) else complete
-
-    def _were_closed(self, files: Stamps, complete: dict[str, bool | None]) -> bool:
-        """Whether it was the script that closed these files, and not its death."""
-        ledger = self._ledger
-        if self._scripts is Scripts.RUNNING:
-            if not self._writers.are_well():
-                return False
-            ledger.closed |= files
-        return self._scripts is Scripts.STOPPED or all(
-            complete[path] or stamp in (ledger.closed.get(path), ledger.renamed.get(path))
-            for path, stamp in files.items()
+        *earlier, newest = ledger.versions
+        if not earlier:
+            return
+        # Where steps tell, a presumed version may have been the first half of this save.
+        is_sure = basis is not Basis.PAUSE or not ranks.training
+        whole = [
+            one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
+        ]
+        pattern = saves.pattern_of(
+            self._save_between((whole or earlier)[-1].entries, newest.entries)
         )
+        if is_sure:
+            ledger.saves = saves.with_pattern(ledger.saves, pattern)
+        moment = replace(newest.moment, basis=basis, pattern=saves.checksum(pattern))
+        ledger.versions[-1] = Version(moment, newest.entries)
+        ledger.revision += 1
 
-    def _save_of(self, group: str, files: Stamps, complete: dict[str, bool | None]) -> Save:
-        checkpoint = names.checkpoint_of(group)
-        if checkpoint is None or self._kept[group]:
-            return Save(files, complete, list(self._kept[group].values()))
-        kept = (names.checkpoint_of(one) for one, entries in self._kept.items() if entries)
-        last = max(up_to(checkpoint, kept), default=None)
-        before = self._kept[f"{last.path}/"] if last else {}
-        inherited = any(path in self._ledger.base for path in before)
-        if inherited and self._ledger.node_rank > 0:  # most kinds of files are rank 0's alone
-            before = {}
-        return Save(files, complete, list(before.values()), checkpoint, inherited)
+    def _save_between(self, before: Entries, after: Entries) -> list[Written]:
+        ongoing = self._ledger.logs | self._ledger.in_place
+        return [
+            Written(f"{path}/") if one.is_directory else Written(path, one.modified_ns)
+            for path, one in after.items()
+            if path not in ongoing
+            and (path not in before if one.is_directory else one != before.get(path))
+        ]
 
-    def _is_over(self, group: str, save: Save, *, as_listed: bool) -> bool:
-        ledger, files = self._ledger, save.files.items()
-        if (
-            self._scripts is Scripts.DONE
-            or files <= ledger.renamed.items()
-            or files <= ledger.unkept.items()
-        ):
-            return True
-        if self._scripts is Scripts.STOPPED:
-            first_ns = min(stamp.modified_ns for stamp in save.files.values())
-            is_farewell = self._writers.chose_to_write(first_ns)  # which may differ from all before
-            return (is_farewell and False not in save.complete.values()) or not saves.doubt(save)
-        this = save.checkpoint
-        begun = map(names.checkpoint_of, self._pending.groups) if this else ()
-        since = Since(
-            quiet_s=self._now_s - self._pending.groups[group].changed_s if as_listed else 0.0,
-            stepped=self._stepped(save.files),
-            followed=any(
-                one and this and one.series == this.series and one > this for one in begun
-            ),
-            repeats=self._pending.repeats(group, save, self._now_s),
-        )
-        over = saves.is_over(save, since)
-        if over and saves.is_presumed(save, since):
-            ledger.presumed.add(group)
-        return over
 
-    def _stepped(self, files: Stamps) -> bool | None:
-        last_ns = max(stamp.modified_ns for stamp in files.values())
-        return self._stepped_ns > last_ns if self._stepped_ns else None
+def _age_s(changed_ns: int) -> float:
+    return max(0.0, (time.time_ns() - changed_ns) / 1e9)
 
-    def _withdraw_presumed(self, group: str, listed: Stamps) -> None:
-        """A first save that gets other kinds of files was not whole after all."""
-        ledger = self._ledger
-        if group in ledger.presumed:
-            ledger.presumed.remove(group)
-            if saves.continues(self._kept[group].values(), listed):
-                for path in self._kept.pop(group):
-                    del ledger.entries[path]
-                    if stamp := ledger.settled.pop(path, None):
-                        listed[path] = ledger.closed[path] = stamp
 
-    def _copy(self, group: str, save: Save, held: dict[str, Held]) -> None:
-        """All files of a save, or none."""
-        self._ledger.check_room(save.files)
-        entries = {}
-        for path, stamp in save.files.items():
-            with self._opened(path, held) as file:
-                entries[path] = self._versions.add(path, file)
-                if file.stamp != stamp or file.has_changed():
-                    return
-        self._ledger.entries |= entries
-        self._ledger.settled |= save.files
-        self._kept[group] |= entries
-        self._pending.settle(group, save)
-        if save.checkpoint:
-            self._note_checkpoint(save.checkpoint, save.files)
-
-    def _note_checkpoint(self, checkpoint: names.Numbered, files: Stamps) -> None:
-        ledger = self._ledger
-        ledger.presumed &= {f"{checkpoint.path}/"}
-        if ledger.node_count > 1:
-            until_s = ledger.series_began_s.setdefault(checkpoint.series, self._now_s) + ANNOUNCED_S
-            if saves.is_by_rank(files, {one.rank for one in self._writers.records()}):
-                ledger.sharded[checkpoint.path] = until_s
-
-    # --- what is gone ---
-
-    def _forget_deleted(self, files: Stamps, committed: KeptFolder | None) -> None:
-        ledger = self._ledger
-        gone = ledger.entries.keys() - files.keys()
-        needed: set[str] = set()
-        if self._scripts is not Scripts.DONE:
-            saving = any(
-                group.endswith("/") or names.is_save(group) for group in self._pending.groups
-            )
-            gone = self._deletions.final(ledger.entries, gone, self._now_s, saving=saving)
-            needed = still_needed(gone, ledger, committed)
-        for path in gone - needed:
-            del ledger.entries[path]
-            ledger.settled.pop(path, None)
-        deleted = {*map(names.checkpoint_of, needed)} - {*map(names.checkpoint_of, files)}
-        ledger.deleted = tuple(sorted(one.path for one in deleted if one))
-
-    def _tidy(self, listing: Listing) -> None:
-        """Drop what is known of versions that are kept or gone, and note which checkpoint directories are under way."""
-        ledger, files = self._ledger, listing.files
-        for known in (ledger.closed, ledger.renamed, ledger.unkept):
-            for path in [
-                one
-                for one in known
-                if one not in files or ledger.settled.get(one) in (known[one], files[one])
-            ]:
-                del known[path]
-        ledger.opened = {
-            path
-            for path in ledger.opened
-            if path in files and ledger.settled.get(path) != files[path]
-        }
-        ledger.logs &= files.keys()
-        # Once training has gone on for a while, what comes is another save.
-        settled_ns = self._stepped_ns - saves.QUIET_S * 1e9
-        ledger.presumed &= {
-            names.group_of(path)
-            for path, stamp in files.items()
-            if ledger.presumed and stamp.modified_ns > settled_ns
-        }
-        busy = set(map(names.group_of, self.in_use & ledger.opened))
-        self._open_since_s = {
-            group: at_s for group, at_s in self._open_since_s.items() if group in busy
-        }
-        if self._scripts is Scripts.RUNNING:
-            ledger.sharded = {
-                path: until_s for path, until_s in ledger.sharded.items() if until_s > self._now_s
-            }
-        begun = {
-            names.checkpoint_of(group) for group in self._pending.groups if not self._kept[group]
-        }
-        ledger.unfinished = tuple(one.path for one in sorted(filter(None, begun)))
+def _size_bytes(changes: Changes, paths: Collection[str]) -> int:
+    return sum(stamp.size_bytes for path, stamp in changes.ongoing.items() if path in paths)

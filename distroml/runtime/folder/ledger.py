@@ -6,79 +6,93 @@ directory; then the node begins with what was committed.
 
 from __future__ import annotations
 
-import errno
 import os
-from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from distroml.errors import UNDECODABLE
-from distroml.runtime.folder import names
+from distroml.model import Basis, Moment, Pattern
 from distroml.runtime.folder.layout import RunDirectory
-from distroml.runtime.folder.saves import Stamps
+from distroml.runtime.folder.scanning import Stamps
 from distroml.runtime.folder.union import Entries
 
-MAX_FILES = 50_000
-"""Limit on the files that one node keeps per run. The last tenth is for checkpoints, so that an
-unpacked dataset does not crowd them out."""
+
+class Version(Struct, frozen=True):
+    """A moment, whose tree has no name yet, with all that scripts had written by then."""
+
+    moment: Moment = Moment()
+    entries: Entries = {}
 
 
 class Ledger(Struct, kw_only=True):
-    """Changed only while holding the directory's lock."""
+    """Changed only while holding the directory's lock. Entries are replaced, never changed: another thread may be committing them."""
 
     home: str
     generation: int = 0
     """The generation whose scripts work in the directory."""
+    began_s: float = 0.0
+    """When (monotonic) its ranks had met."""
     scripts: int = 0
     """Number of those scripts; 0 once the files that they left have been assessed."""
-    saved: bool = False
-    """Whether they found something to resume from."""
     since: int = 0
-    """This and the next two are as in ``KeptFolder`` and its part."""
+    """This and the next five are as in ``KeptFolder`` and its part."""
     node_count: int = 1
     node_rank: int = 0
+    logs: set[str] = set()
+    saves: list[Pattern] = []
+    inherited_ns: int = 0
     base: Entries = {}
     """What all nodes began with."""
-    entries: Entries = {}
-    """The last whole version of each file that scripts wrote."""
+    versions: list[Version] = field(default_factory=lambda: [Version()])
+    """The oldest first."""
+    fallback: Entries | None = None
+    """As in ``FolderPart``."""
+    set_aside: Entries = {}
+    """Until they are committed."""
+    revision: int = 0
+    """Grows whenever there is something to commit."""
+    committed: int = -1
+    """The last revision that was."""
     settled: Stamps = {}
-    """The files on disk that are those versions, or shipped code."""
+    """The files on disk that are those of the newest version, or shipped code."""
+    directories: set[str] = set()
+    """Those that were on disk with them."""
+    left_out: set[str] = set()
+    """Directories with too many files to keep."""
     closed: Stamps = {}
-    """Newer versions that a script has finished."""
-    renamed: Stamps = {}
-    """Those that came with a whole directory."""
-    opened: set[str] = set()
-    """Files that were being written when they were last seen."""
-    unkept: Stamps = {}
-    """Whole versions for which there was no room."""
-    logs: set[str] = set()
-    """Files that turned out to be logs."""
-    presumed: set[str] = set()
-    """Groups that count as whole although no earlier save says what belongs in them."""
-    deleted: tuple[str, ...] = ()
-    unfinished: tuple[str, ...] = ()
-    sharded: dict[str, float] = {}
-    """These three are as in ``FolderPart``; ``sharded`` also has each entry's expiry (monotonic
-    seconds)."""
-    series_began_s: dict[str, float] = {}
+    """Newer files that a script has finished."""
+    opened: dict[str, int] = {}
+    """Files that were being written when they were last seen, and when (by the clock of files) that was first so."""
+    standing: Stamps = {}
+    """Those that stay open beside saves, such as logs and maps, as they were when that was found."""
+    in_place: set[str] = set()
+    """Those of them that may change anywhere, not only at their ends."""
+    accepted_ns: int = 0
+    """The generation began with what was on disk at this time, which may not have been copied yet."""
+    accepted: Basis = Basis.START
+    """Why."""
+    declares: bool = False
+    """Whether a script of this generation has called ``distroml.saved``."""
+    own: list[str] = []
+    """The files that earlier scripts of this job had left when the generation began."""
+    saved: bool = False
+    """Whether there is something to resume from among them."""
 
-    def is_log(self, path: str) -> bool:
-        return names.is_log(path) or path in self.logs
+    @property
+    def entries(self) -> Entries:
+        return self.versions[-1].entries
 
-    def has_room(self, paths: Collection[str]) -> bool:
-        new = sum(path not in self.entries for path in paths)
-        return not new or len(self.entries) + new <= _limit(paths)
+    @property
+    def moments(self) -> list[Moment]:
+        return [version.moment for version in self.versions]
 
-    def check_room(self, paths: Collection[str]) -> None:
-        """Raise ``OSError`` if these would be too many entries."""
-        if not self.has_room(paths):
-            raise OSError(errno.EDQUOT, f"the job has more than {_limit(paths):,} files")
-
-
-def _limit(paths: Collection[str]) -> int:
-    return MAX_FILES if any(map(names.is_state, paths)) else MAX_FILES * 9 // 10
+    @property
+    def blobs(self) -> set[str]:
+        """All that it may have to put back or commit."""
+        every = [self.fallback or {}, self.set_aside, *(one.entries for one in self.versions)]
+        return {entry.blob for entries in every for entry in entries.values()}
 
 
 _decoder = msgspec.msgpack.Decoder(Ledger)
@@ -87,7 +101,7 @@ _decoder = msgspec.msgpack.Decoder(Ledger)
 def load(run: RunDirectory) -> Ledger:
     """Load the ledger; an empty one if there is no valid one."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    home = f"{boot} {run.lock.stat().st_ctime_ns}"
+    home = f"{boot} {run.lock.stat().st_ctime_ns} 2"  # earlier versions wrote other fields
     try:
         ledger = _decoder.decode(run.ledger.read_bytes())
     except (FileNotFoundError, *UNDECODABLE):
@@ -95,9 +109,9 @@ def load(run: RunDirectory) -> Ledger:
     return ledger if ledger.home == home else Ledger(home=home)
 
 
-def store(run: RunDirectory, data: bytes) -> None:
-    """Atomically replace the ledger with an encoded one."""
-    following = run.ledger.with_suffix(".next")
+def store(run: RunDirectory, ledger: Ledger) -> None:
+    """Replace the ledger atomically."""
+    data, following = msgspec.msgpack.encode(ledger), run.ledger.with_suffix(".next")
     with following.open("wb") as file:
         # Or else ext4 writes the contents out before it renames.
         os.posix_fallocate(file.fileno(), 0, len(data))

@@ -28,3 +28,7 @@ def say_of(paths: Collection[str], what: str) -> None:
     if paths:
         more = f" and {len(paths) - MAX_NAMED:,} more" if len(paths) > MAX_NAMED else ""
         say(f"distroml: {what}: {', '.join(sorted(paths)[:MAX_NAMED])}{more}")
+
+
+def say_set_aside(paths: Collection[str], job_id: str) -> None:
+    say_of(paths, f"set aside, see 'distroml files {job_id}'")

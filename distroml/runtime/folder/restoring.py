@@ -1,218 +1,319 @@
-"""Gets a node's working directory ready for a generation: what the last scripts left is judged, and the rest put back."""
+"""Gets a node's working directory ready for a generation: it stays as the last scripts left it, or goes back to a moment before."""
 
 from __future__ import annotations
 
 import contextlib
+import time
+from collections.abc import Collection
+from typing import NamedTuple
 
 from distroml.errors import DistroMLError
-from distroml.model import KeptFolder
+from distroml.model import Basis, KeptFolder, Moment
 from distroml.runtime.blobs.directory import MissingBlob
 from distroml.runtime.control.console import say
 from distroml.runtime.control.messages import Join, NeedCode, NeedFolder
-from distroml.runtime.folder import names
+from distroml.runtime.folder import agreement, names, older_parts, union
+from distroml.runtime.folder.arranging import Arrangement
 from distroml.runtime.folder.code import fetching, place
-from distroml.runtime.folder.layout import Check, remove
-from distroml.runtime.folder.ledger import Ledger, load
-from distroml.runtime.folder.notices import say_of
-from distroml.runtime.folder.scanning import Listing
+from distroml.runtime.folder.holding import file_time_ns
+from distroml.runtime.folder.keeper import BYTES_PER_S, Keeper, Left
+from distroml.runtime.folder.layout import Check
+from distroml.runtime.folder.ledger import Ledger, Version, load, store
+from distroml.runtime.folder.notices import say_of, say_set_aside
+from distroml.runtime.folder.publishing import offer_of
 from distroml.runtime.folder.site import Site
-from distroml.runtime.folder.union import (
-    Entries,
-    by_path,
-    incomplete,
-    parents_of,
-    union,
-    without,
-    without_clashes,
-    without_deleted,
-)
-from distroml.runtime.folder.writers import Scripts
-from distroml.trees import Entry
+from distroml.runtime.folder.union import Entries, parents_of
+from distroml.runtime.folder.writers import runs
+from distroml.trees import Tree
+
+_FAILED = "the script failed at its start, and the newest ones may be half a save"
+
+
+class Restart(NamedTuple):
+    """What the ranks have told each other of the generation before."""
+
+    survivors: Collection[str] = ()
+    """The nodes on which a script has stayed, with its state."""
+    failed_at_start: bool = False
+    """A script failed by itself before its first step, with another error than the last time."""
 
 
 class Restorer:
     """For the worker that holds the lock. Each method can be interrupted anywhere, and done again by another worker."""
 
-    def __init__(self, site: Site, join: Join, check: Check) -> None:
-        self._site, self._join, self._check = site, join, check
+    def __init__(self, site: Site, join: Join, restart: Restart, check: Check) -> None:
+        self._site, self._join, self._restart, self._check = site, join, restart, check
         self._ledger = load(site.run)
-        self._listing: Listing | None = None
-        self._in_use: set[str] = set()
-        self._lacks_code = False
+        self._moved: list[str] = []
+        """What was set aside on this node, and is yet to be named in the log."""
+        self._keeper: Keeper = site.keeper(self._ledger)
+        self._has_survivors = site.plan.node in restart.survivors
+        self._left: Left | None = None
+        self._lacks_blobs = False
+        self._is_listed = False
+        """Whether the directory is still as ``_left`` has it."""
 
     def judge(self) -> None:
-        """Keep what the last scripts had finished. From here on no file on disk is attributed to
-        them."""
-        site, ledger = self._site, self._ledger
-        if not ledger.scripts:
-            return
-        keeper = site.keeper(ledger)
-        self._listing = keeper.look(site.writers(ledger).ending() or Scripts.KILLED)
-        # A killed process may not have let go of its checkpoint yet.
-        self._in_use = {
-            path for path in keeper.in_use if ledger.is_log(path) or not names.is_state(path)
-        }
-        torn = {
-            path
-            for path, stamp in self._listing.files.items()
-            if stamp not in (ledger.settled.get(path), ledger.unkept.get(path))
-            and path not in self._in_use
-        }
-        say_of(torn & ledger.entries.keys(), "half written, and back at the last whole version")
-        say_of(
-            torn - ledger.entries.keys() - site.code.keys(),
-            "part of an unfinished save, and removed",
-        )
-        say_of((torn & site.code.keys()) - ledger.entries.keys(), "changed, and back as submitted")
-        ledger.scripts = 0
-        with contextlib.suppress(OSError):  # a full disk may have room once those are gone
-            site.store(ledger)
+        """Find out whether the last scripts ended in the middle of a save."""
+        if self._ledger.scripts:
+            writers = self._site.writers(self._ledger)
+            self._left, self._is_listed = self._keeper.assess(writers.ending()), True
+            if self._has_survivors:
+                self._left = self._without_torn(self._left)
 
     def go_on_alone(self) -> bool:
-        """If this node has all ranks and had them before, nobody knows more: go on without waiting
-        for a commit."""
-        ledger, join = self._ledger, self._join
-        if not (
+        """If this node has all ranks and had them before, nobody knows more: go on without copying or committing anything."""
+        ledger, join, left = self._ledger, self._join, self._left
+        if left is None or not (
             ledger.node_count == join.node_count == 1 and ledger.generation == join.generation - 1
         ):
             return False
+        entries, fallback = ledger.entries, ledger.fallback
+        falls_back = (
+            self._restart.failed_at_start and fallback is not None and not self._has_survivors
+        )
+        stays = not (left.doubt or falls_back)
+        if falls_back:
+            entries, fallback = fallback or {}, None
+        else:
+            moments = ledger.moments
+            if stays and left.changes.has_save:
+                moments.append(
+                    Moment(basis=left.basis, last_step=self._site.boundaries.read().steps)
+                )
+            at = len(moments) - 1
+            if (before := agreement.fallback_in(moments, at)) < at:
+                fallback = ledger.versions[before].entries
+        changes = left.changes
+        spared = {*changes.files, *changes.made, *changes.deleted} if stays else set()
+        if not stays:
+            self._mark_assessed()
         try:
-            fetching(lambda: self._arrange(dict(ledger.entries)), lambda: self._fetch(0))
+            set_aside = fetching(lambda: self._arrange(entries, spared), lambda: self._fetch(0))
         except MissingBlob:
             return False
-        self._begin(ledger.since or join.generation, ledger.base)
+        self._say(set_aside, _FAILED if falls_back else left.doubt)
+        self._begin(ledger.since or join.generation, ledger.base, fallback, left if stays else None)
         return True
 
     def commit(self) -> int:
         """Commit this node's part, and return a log index at which other nodes will see it."""
-        publisher = self._site.publisher
-        if self._ledger.since:
+        site, ledger, left = self._site, self._ledger, self._left
+        if left is not None and not left.doubt:
+            # A long log is not worth the wait: it stays on this node, and the others get an earlier part of it.
+            is_short = all(
+                stamp.size_bytes <= BYTES_PER_S or path in ledger.in_place
+                for path, stamp in left.changes.ongoing.items()
+            )
+            if not self._keeper.keep_left(left, copies_ongoing=is_short):
+                self._left = left._replace(doubt="its newest files could not be copied")
+            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+                store(site.run, ledger)
+        if ledger.since:
             try:
-                publisher.publish(publisher.offer(self._ledger), self._join.generation, self._check)
+                if site.publisher.publish(offer_of(ledger), self._join.generation, self._check):
+                    ledger.committed = ledger.revision
             except (DistroMLError, OSError) as error:
-                self._set_aside()
-                say(
-                    f"distroml: the files go back to those that all nodes can have: {error} The newest saves stay in "
-                    f"{self._site.run.set_aside} on node '{self._site.plan.node}'."
-                )
-        return publisher.committed.index
-
-    def _set_aside(self) -> None:
-        """By links, which need no room: the commit may have failed for want of it."""
-        site = self._site
-        for path, entry in self._ledger.entries.items():
-            if entry.blob and entry != self._ledger.base.get(path) and not names.is_temporary(path):
-                with contextlib.suppress(OSError):
-                    target = site.run.set_aside / path
-                    target.parent.mkdir(parents=True, exist_ok=True)
-                    target.unlink(missing_ok=True)
-                    target.hardlink_to(site.versions.holder_of(entry).path(entry.blob))
+                say(f"distroml: the files go back to those that all nodes can have: {error}")
+        return site.publisher.committed.index
 
     def take_union(self, index: int) -> int:
         """Make the directory match the log at ``index`` or later, and return the index of the last
         commit included."""
+        self._mark_assessed()
+        return fetching(lambda: self._take(self._fetch(index)), lambda: None)
+
+    def start_clock(self) -> None:
+        """The ranks of all nodes have just left a barrier."""
+        self._ledger.began_s = time.monotonic()
+        store(self._site.run, self._ledger)
+
+    def _mark_assessed(self) -> None:
+        """From here on no file on disk is attributed to the scripts."""
         if self._ledger.scripts:
             self._ledger.scripts = 0
-            self._site.store(self._ledger)
-        return fetching(lambda: self._take(self._fetch(index)), lambda: None)
+            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+                store(self._site.run, self._ledger)
+
+    def _without_torn(self, left: Left) -> Left:
+        """What survivors wrote stays, since they will not write it again. Only files that a death has cut short go back."""
+        site, ledger, changes = self._site, self._ledger, left.changes
+        for path in filter(self._keeper.finder.is_abandoned, left.torn):
+            site.aside.move(path, ledger.generation)
+            self._moved.append(path)
+            del changes.written[path], changes.listing.files[path]
+            if entry := ledger.entries.get(path):
+                with contextlib.suppress(MissingBlob):
+                    place(entry, site.run.files, site.versions.holder_of(entry))
+                if stamp := site.scanner.stamp(path):
+                    ledger.settled[path] = changes.listing.files[path] = stamp
+        return left._replace(doubt="")
 
     def _fetch(self, index: int) -> KeptFolder:
         supply = self._site.link.supply
-        if self._lacks_code:
+        if self._lacks_blobs:
             supply.files(NeedCode(), self._check)
         return supply.files(NeedFolder(index=index), self._check)
 
     def _take(self, folder: KeptFolder) -> int:
-        blobs = self._site.versions.blobs
-        trees = {name: blobs.read_tree(name) for name in folder.trees}
-        dropped = incomplete(folder, trees)
-        entries, contents = without(by_path(union(folder, trees)), dropped)
-        entries = without_deleted(entries, folder)
-        blobs.put_many(contents)
-        self._ledger.logs = {path for part in folder.parts for path in part.logs}
-        self._arrange(entries)
-        say_of([one.path for one in dropped], "not finished by all nodes, and removed")
-        self._begin(self._join.generation, entries)
+        site, ledger = self._site, self._ledger
+        trees = {name: site.versions.blobs.read_tree(name) for name in folder.working_trees}
+        entries, fallback, falls_back = self._choose(folder, trees)
+        is_inherited = bool(folder.parts) and not folder.since
+        taken = {} if is_inherited else union.taken_back(folder, trees, entries)
+        if falls_back:
+            taken |= union.set_aside(
+                union.lacking(union.base_of(folder, trees).values(), entries), folder.since, "all"
+            )
+        self._adopt(folder, entries, is_inherited=is_inherited)
+        if is_inherited:
+            entries = self._without_shipped(entries)
+        set_aside = self._arrange(entries, self._spared(entries))
+        ledger.set_aside |= taken
+        set_aside += [path.split("/", 2)[2] for path in taken if self._join.node_rank == 0]
+        doubt = self._left.doubt if self._left else ""
+        self._say(set_aside, _FAILED if falls_back else doubt)
+        self._begin(self._join.generation, entries, fallback, None)
         return folder.index
 
-    def _arrange(self, entries: Entries) -> None:
-        """Make the directory the shipped code with these entries over it. What is right already is not read."""
-        site, ledger = self._site, self._ledger
-        listing, self._listing = self._listing or site.scanner.scan(), None
-        code = {
-            path: entry
-            for path, entry in site.code.items()
-            if entries.keys().isdisjoint(parents_of(path))
-        }
-        wanted = without_clashes(code | entries)
-        # What could not be kept stays, unless ranks on other nodes would then resume from something else.
-        spared = self._in_use | {
-            path
-            for path, stamp in ledger.unkept.items()
-            if listing.files.get(path) == stamp
-            and (self._join.node_count == 1 or not (names.is_state(path) or path in entries))
-        }
-        extra = listing.files.keys() - wanted.keys() - spared
-        for path in extra:
-            remove(site.run.files / path)
-        self._remove_empty(
-            listing.directories, {parent for path in extra for parent in parents_of(path)}
+    def _choose(
+        self, folder: KeptFolder, trees: dict[str, Tree]
+    ) -> tuple[Entries, Entries | None, bool]:
+        """What to begin with, what to go back to if that fails, and whether this is such a going back."""
+        if self._restart.survivors:
+            return union.newest_union(folder, trees), None, False
+        if not union.has_moments(folder):
+            dropped = older_parts.incomplete(folder, trees)
+            entries, contents = older_parts.without(union.newest_union(folder, trees), dropped)
+            self._site.versions.blobs.put_many(contents)
+            return older_parts.without_deleted(entries, folder), None, False
+        named = [part.fallback for part in folder.parts]
+        fallback = union.by_path(trees[named[0]]) if all(named) else None
+        if fallback is not None and self._restart.failed_at_start:
+            return fallback, None, True
+        histories = agreement.histories_of(folder)
+        choice = agreement.agreed(histories)
+        if choice is not None and agreement.is_presumed(histories, choice):
+            fallback = union.union_at(folder, trees, agreement.fallback(histories, choice))
+        return union.union_at(folder, trees, choice), fallback, False
+
+    def _adopt(self, folder: KeptFolder, entries: Entries, *, is_inherited: bool) -> None:
+        """Take over what the nodes before knew of the scripts."""
+        ledger, join = self._ledger, self._join
+        ledger.logs = {path for part in folder.parts for path in part.logs}
+        ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
+        if is_inherited and not self._site.plan.spec.continues:
+            ledger.inherited_ns = max((one.modified_ns for one in entries.values()), default=0)
+        same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
+        ledger.saves = next((list(part.saves) for part in same), [])
+
+    def _without_shipped(self, entries: Entries) -> Entries:
+        """What was submitted is what runs, whatever the other job had at those paths."""
+        code = self._site.code
+        hidden = {path for path, one in entries.items() if path in code and not one.is_directory}
+        if self._join.rank == 0:
+            say_of(hidden, "as submitted, and not as the other job left them")
+        return {path: entry for path, entry in entries.items() if path not in hidden}
+
+    def _spared(self, entries: Entries) -> set[str]:
+        """What is newer on this node than in the log, and is to stay."""
+        left, own = self._left, self._ledger.entries
+        if left is None or (left.doubt and not self._has_survivors):
+            return set()
+        changes = left.changes
+        if self._has_survivors:  # who may have files open
+            ledger = self._ledger
+            is_in_log = not left.doubt and ledger.committed == ledger.revision
+            unsent = (
+                () if is_in_log else (path for path in own if own[path] != ledger.base.get(path))
+            )
+            return {
+                *changes.ongoing,
+                *unsent,
+                *(() if is_in_log else (*changes.written, *changes.made)),
+            }
+        is_chosen = all(
+            entries.get(path) == one for path, one in own.items() if path in changes.files
         )
-        settled = {}
-        for path, entry in wanted.items():
-            stamp = listing.files.get(path) or site.scanner.stamp(path)
-            is_same = entry == (ledger.entries.get(path) or site.code.get(path))
-            if is_same and path in spared:
-                continue
-            if not (is_same and stamp and stamp == ledger.settled.get(path)):
-                self._check()
-                self._place(entry)
-                stamp = site.scanner.stamp(path)
-            if stamp:
-                settled[path] = stamp
-        ledger.entries, ledger.settled = dict(entries), settled
+        return set(changes.ongoing) if is_chosen and not changes.has_save else set()
 
-    def _place(self, entry: Entry) -> None:
-        site = self._site
-        is_log = self._ledger.is_log(entry.path)
+    def _arrange(self, entries: Entries, spared: Collection[str]) -> list[str]:
+        """Returns the paths of what was set aside."""
+        site, ledger = self._site, self._ledger
+        listing = (
+            self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
+        )
+        self._is_listed = False
+        is_committed = ledger.committed == ledger.revision
+        arrangement = Arrangement(site, ledger, entries, spared=spared, is_committed=is_committed)
         try:
-            place(entry, site.run.files, site.versions.holder_of(entry), in_place=is_log)
+            arrangement.make(listing, self._check)
         except MissingBlob:
-            self._lacks_code = entry.path in site.code
+            self._lacks_blobs = True
             raise
+        finally:
+            self._moved += arrangement.set_aside
+        ledger.versions, ledger.settled = [Version(entries=entries)], arrangement.settled
+        moved, self._moved = self._moved, []
+        return moved
 
-    def _remove_empty(self, directories: list[str], emptied: set[str]) -> None:
-        """Remove empty directories: scripts resume from a checkpoint directory just because it
-        exists."""
-        for directory in reversed(directories):
-            if names.numbered(directory) or (directory in emptied and names.holds_state(directory)):
-                with contextlib.suppress(OSError):
-                    (self._site.run.files / directory).rmdir()
+    def _say(self, set_aside: list[str], why: str) -> None:
+        if why:
+            say(f"distroml: the files go back to the last moment between two saves: {why}")
+        say_set_aside(set(set_aside), self._site.plan.job_id)
 
-    def _begin(self, since: int, base: Entries) -> None:
+    def _begin(
+        self, since: int, base: Entries, fallback: Entries | None, stays: Left | None
+    ) -> None:
+        """Write the ledger of the new generation. ``stays`` is what the scripts had left, if that is still on disk."""
         site, before, join = self._site, self._ledger, self._join
-        unkept = {
-            path: stamp
-            for path, stamp in before.unkept.items()
-            if site.scanner.stamp(path) == stamp
+        own = {path: one for path, one in before.entries.items() if not one.is_directory}
+        sizes = {
+            path: one.size_bytes
+            for path, one in own.items()
+            if one.modified_ns > before.inherited_ns
         }
-        written = [path for path, entry in before.entries.items() if entry.size_bytes]
-        written += filter(names.is_state, unkept)
+        directories = {
+            one for path in (*site.code, *before.entries) for one in (path, *parents_of(path))
+        }
+        if stays is not None:
+            sizes = {
+                path: size for path, size in sizes.items() if path not in stays.changes.deleted
+            }
+            sizes |= {path: stamp.size_bytes for path, stamp in stays.changes.files.items()}
         self._ledger = Ledger(
             home=before.home,
             generation=join.generation,
+            began_s=time.monotonic(),
             scripts=join.local_world_size,
-            saved=any(not (before.is_log(path) or names.is_settings(path)) for path in written),
             since=since,
             node_count=join.node_count,
             node_rank=join.node_rank,
-            base=base,
-            entries=before.entries,
-            settled=before.settled,
-            closed=dict(unkept),
-            unkept=unkept,
             logs=before.logs,
+            saves=before.saves,
+            inherited_ns=before.inherited_ns,
+            base=base,
+            versions=before.versions,
+            fallback=fallback,
+            set_aside=before.set_aside,
+            settled=before.settled,
+            directories=directories - site.code.keys() - own.keys()
+            | {path for path, one in site.code.items() if one.is_directory},
+            left_out=before.left_out,
+            standing=before.standing if self._has_survivors else {},
+            in_place=before.in_place if self._has_survivors else set(),
+            accepted_ns=max(file_time_ns(), stays.changes.changed_ns + 1) if stays else 0,
+            accepted=stays.basis if stays else Basis.START,
+            own=list(sizes),
+            saved=any(
+                size and path not in before.logs and names.may_be_save(path)
+                for path, size in sizes.items()
+            ),
         )
         for record in site.run.writers.iterdir():
             record.unlink(missing_ok=True)
-        site.store(self._ledger)
+        processes = site.boundaries.read().processes
+        survivors = [one for one in processes if self._has_survivors and runs(one.pid)]
+        site.boundaries.reset(survivors)
+        site.boundaries.forget(set(processes) - set(survivors))
+        store(site.run, self._ledger)

@@ -1,205 +1,128 @@
-"""Whether a script has finished a save, or is between two of its files. Pure.
+"""Whether a script is in the middle of a save, where neither a step nor a declaration tells. Pure.
 
-Scripts do not announce this. The evidence is the previous save, with the same files in the same
-order, and training having continued. In doubt a save is not over: going back to the one before
-costs some steps, and resuming from half of one costs the run.
+The evidence is how this script has saved before, not what files are called. It only ever chooses between two states that the
+directory really had: the present one, and the last one that was kept.
 """
 
 from __future__ import annotations
 
-import stat
+import functools
+import re
+import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from posixpath import dirname
+from typing import Final, NamedTuple
 
-from distroml.runtime.folder.names import (
-    Numbered,
-    checkpoint_of,
-    holds_state,
-    is_piece,
-    is_state,
-    is_temporary,
-    numbers_in,
-    shape_of,
-)
+from distroml.model import Pattern
 from distroml.trees import Entry
 
 QUIET_S = 2.0
-"""If steps are not counted, a save that looks complete is over after this much quiet."""
+"""A save is presumed to be over after a pause of this length."""
 PATIENCE_S = 60.0
-"""After this long it is over even if no step has followed."""
-DOUBT_S = 1800.0
-"""After this long it is over even if it is unlike the previous one. Longer than the timeout for a
-script that hangs mid-save."""
-HABIT = 3
-"""A pattern seen this many times in a row counts as the script's new way of saving."""
-TOGETHER_S = 2.0
-SLOW_BYTES_PER_S = 50e6
-"""Files belong to one save if the gap between them is at most ``TOGETHER_S`` plus the time to write
-the second at this rate."""
+"""After this long, what speaks against that no longer counts."""
+MAX_PATTERNS, MAX_SHAPES = 4, 32
 SHRUNK = 0.9
 STEADY_BYTES = 1024
 """Files from this size on are expected to stay about as large from save to save."""
+CACHED_PATHS = 65_536
+_DIGITS: Final = re.compile(r"\d+")
 
 
-class Stamp(NamedTuple):
-    """What tells one version of a file from another without reading it."""
+class Written(NamedTuple):
+    """A file that was written; or a directory that was made, with a slash at the end of its path."""
 
-    inode: int
-    size_bytes: int
-    modified_ns: int
-    mode: int
-
-    @property
-    def is_link(self) -> bool:
-        return stat.S_ISLNK(self.mode)
+    path: str
+    modified_ns: int = 0
+    size_bytes: int = 0
 
 
-Stamps = dict[str, Stamp]
-"""By path."""
+@functools.lru_cache(CACHED_PATHS)
+def shape_of(path: str) -> str:
+    """A key that is equal for paths that differ only in numbers, such as those of step and rank."""
+    return _DIGITS.sub("#", path)
 
 
-class Save(NamedTuple):
-    """The changed files of one group, all of them closed by the script."""
-
-    files: Stamps
-    complete: Mapping[str, bool | None]
-    """Whether each file is complete according to its format; None if unknown."""
-    before: Collection[Entry] = ()
-    """The save before: the group as it was kept, or for a new checkpoint directory the last one of its series."""
-    checkpoint: Numbered | None = None
-    """The directory, if it is new."""
-    inherited: bool = False
-    """``before`` has the files of all nodes, not only of this one."""
+def pattern_of(save: Collection[Written]) -> Pattern:
+    """Of several saves into numbered directories, the newest counts."""
+    files = [one for one in save if not one.path.endswith("/")]
+    counts = Counter((shape_of(one.path), dirname(one.path)) for one in files)
+    found: dict[str, int] = {}
+    for one in sorted(save, key=lambda one: (one.modified_ns, one.path)):
+        shape = shape_of(one.path)
+        found.pop(shape, None)
+        found[shape] = counts[shape, dirname(one.path)]
+    return tuple(found.items())[-MAX_SHAPES:]
 
 
-class Since(NamedTuple):
-    """What has happened since the last file of a save was written."""
-
-    quiet_s: float = 0.0
-    stepped: bool | None = None
-    """Whether all ranks of the node have made a step; None: theirs are not counted."""
-    followed: bool = False
-    """The next checkpoint directory was begun."""
-    repeats: int = 0
-    """How many saves in a row have looked like this one."""
+def checksum(pattern: Pattern) -> int:
+    return zlib.crc32(repr(sorted(pattern)).encode())
 
 
-def is_over(save: Save, since: Since) -> bool:
-    """Whether these files are all that the script is going to write this time."""
-    quiet = since.quiet_s >= QUIET_S
-    if all(map(is_temporary, save.files)):
-        return quiet and since.stepped is not False
-    if since.repeats >= HABIT or since.quiet_s >= DOUBT_S:
-        return True
-    if doubt(save):
-        if save.checkpoint:  # which may be written in the background, while steps go on
-            return quiet and bool(since.stepped or since.followed)
-        return bool(since.stepped) or (since.stepped is None and since.quiet_s >= PATIENCE_S)
-    if not _is_first(save):
-        return True
-    waited = since.quiet_s >= PATIENCE_S if save.checkpoint and since.stepped is False else quiet
-    return bool(since.stepped) or since.followed or waited
+def with_pattern(known: Sequence[Pattern], new: Pattern) -> list[Pattern]:
+    """The most recent ones, each once."""
+    if not any(count for _, count in new):
+        return list(known)
+    return [*(one for one in known if sorted(one) != sorted(new)), new][-MAX_PATTERNS:]
 
 
-def is_presumed(save: Save, since: Since) -> bool:
-    """Whether a save counts as over only because no further file has appeared."""
-    if save.checkpoint:
-        return not is_over(save, Since(followed=since.followed))
-    return not (save.before or since.stepped) and any(
-        is_state(path) and is_piece(path) for path in save.files
-    )
+def awaited(save: Collection[Written], known: Sequence[Pattern]) -> str:
+    """A file that has followed these in an earlier save, and has not yet in this one; empty: none."""
+    lacks = _lacks(save, known)
+    explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
+    open_ended = {shape_of(one.path) for one in save} - explained
+    return next((lack for one, lack in lacks.items() if lack and open_ended & dict(one).keys()), "")
 
 
-def continues(kept: Collection[Entry], files: Stamps) -> bool:
-    """Whether new files belong to a save that was presumed to be over."""
-    if not kept or not {*map(shape_of, files)}.isdisjoint(shape_of(entry.path) for entry in kept):
-        return False
-    after_ns = min(stamp.modified_ns for stamp in files.values()) - max(
-        entry.modified_ns for entry in kept
-    )
-    return after_ns <= 1e9 * PATIENCE_S
+def is_repeated(save: Collection[Written], known: Sequence[Pattern]) -> bool:
+    """Whether earlier saves had just these files."""
+    lacks = _lacks(save, known)
+    explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
+    return bool(save) and all(shape_of(one.path) in explained for one in save)
 
 
-def doubt(save: Save) -> str:
-    """The file that is cut short, or yet to be written; empty where the save is like the one before."""
-    ordered = sorted(save.before, key=lambda entry: entry.modified_ns)
-    by_name = {_name(entry.path): entry for entry in ordered}
-    by_shape = {shape_of(_name(entry.path)): entry for entry in ordered}
-    former = {}
-    for path, stamp in save.files.items():
-        if entry := by_name.get(_name(path)) or by_shape.get(shape_of(_name(path))):
-            former[path] = entry
-        complete = save.complete[path]
-        # When an exception ends it, torch.save still closes its archive in good form.
-        is_proven = complete and path.endswith(".json")
-        if complete is False or (not is_proven and entry and _has_shrunk(entry, stamp)):
-            return path
-    if save.checkpoint is None:
-        return _left_behind(save.files, former, ordered)
-    present = _shapes(save.files)
-    lacking = _shapes(entry.path for entry in ordered) - present
-    return next((shape for shape in lacking if not (save.inherited and shape in present)), "")
-
-
-def is_by_rank(paths: Iterable[str], ranks: set[int]) -> bool:
-    """Whether a checkpoint directory has one file for each of these ranks, so that other ranks will have theirs."""
-    found: dict[tuple[str, int], set[int]] = {}
-    for name in map(_name, paths):
-        for place, number in enumerate(numbers_in(name)):
-            found.setdefault((shape_of(name), place), set()).add(number)
-    return ranks in found.values()
-
-
-def _is_first(save: Save) -> bool:
-    """Whether more files may follow, and no earlier save says which."""
-    if save.checkpoint:
-        return not save.before or len(save.files) < len(save.before)
-    return not save.before and any(
-        is_state(path) and is_piece(path) and holds_state(path.rpartition("/")[0])
-        for path in save.files
-    )
-
-
-def _left_behind(files: Stamps, former: Mapping[str, Entry], before: Iterable[Entry]) -> str:
-    """A file that accompanied the most recently written one in the previous save, but has not yet
-    in this one."""
-    last = max(files, key=lambda path: files[path].modified_ns)
-    if (then := former.get(last)) is None:
-        return ""
-    written = {
-        shape_of(path): stamp.modified_ns
-        for path, stamp in sorted(files.items(), key=lambda one: one[1].modified_ns)
-    }
-    for entry in before:
-        after_s = (entry.modified_ns - then.modified_ns) / 1e9
-        if abs(after_s) > TOGETHER_S + entry.size_bytes / SLOW_BYTES_PER_S:
-            continue
+def shrunk(save: Collection[Written], before: Mapping[str, Entry]) -> str:
+    """A file that is much smaller than its last version. When an exception ends it, torch.save still closes its archive."""
+    shapes = {shape_of(one.path) for one in save}
+    alike = (one for one in before.values() if one.blob and shape_of(one.path) in shapes)
+    smallest: dict[str, int] = {}
+    for entry in alike:
         shape = shape_of(entry.path)
-        if shape == shape_of(last):  # another rank's, where files are rewritten
-            behind = then.path == last and entry.path not in files
-        elif shape in written:
-            behind = after_s > 0 and written[shape] < files[last].modified_ns
-        else:
-            behind = after_s >= 0
-        if behind:
-            return entry.path
-    # A new file that is older than a rewritten file was the end of the first save, and this is the
-    # middle of the second.
-    return next((path for path in files if path not in former), "")
+        smallest[shape] = min(entry.size_bytes, smallest.get(shape, entry.size_bytes))
+    for one in save:
+        was = (
+            before[one.path].size_bytes
+            if one.path in before
+            else smallest.get(shape_of(one.path), 0)
+        )
+        if one.size_bytes == 0 < was or (was >= STEADY_BYTES and one.size_bytes < SHRUNK * was):
+            return one.path
+    return ""
 
 
-def _has_shrunk(before: Entry, now: Stamp) -> bool:
-    if before.size_bytes < STEADY_BYTES or not is_state(before.path):
-        return now.size_bytes == 0 < before.size_bytes
-    return now.size_bytes < SHRUNK * before.size_bytes
+def unreplaced(deleted: Collection[str], present: Collection[str]) -> str:
+    """A deleted file of whose kind none is left: a script may delete its last save before it writes the next."""
+    left = {shape_of(path) for path in present} if deleted else set()
+    return next((path for path in sorted(deleted) if shape_of(path) not in left), "")
 
 
-def _name(path: str) -> str:
-    """A name that is the same for corresponding files in all directories of a series."""
-    checkpoint = checkpoint_of(path)
-    return path.removeprefix(checkpoint.path) if checkpoint else path
+def numbered_directory(save: Collection[Written]) -> str:
+    """A new directory that is one of a series, which scripts fill file by file."""
+    made = (one.path.rstrip("/") for one in save if one.path.endswith("/"))
+    return next((path for path in made if _DIGITS.search(path.rpartition("/")[2])), "")
 
 
-def _shapes(paths: Iterable[str]) -> Counter[str]:
-    return Counter(shape_of(_name(path)) for path in paths)
+def _lacks(save: Collection[Written], known: Sequence[Pattern]) -> dict[Pattern, str]:
+    """For each known save that has some of these files: the first of its others that is still to come."""
+    counts = dict(pattern_of(save))
+    times = {shape_of(one.path): one.modified_ns for one in sorted(save, key=lambda one: one[1])}
+    lacks = {}
+    for pattern in known:
+        begun = next((at for at, (shape, _) in enumerate(pattern) if shape in counts), None)
+        if begun is None:
+            continue
+        rest, (last, _) = pattern[begun:], pattern[-1]
+        missing = [shape for shape, count in rest if counts.get(shape, 0) < count]
+        is_behind = times.get(last, 0) < max(times.get(shape, 0) for shape, _ in rest)
+        lacks[pattern] = missing[0] if missing else last if is_behind else ""
+    return lacks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import stat
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -12,15 +13,35 @@ from typing import NamedTuple
 from pathspec import PathSpec
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.folder.names import CACHED_PATHS, CACHES
-from distroml.runtime.folder.saves import Stamp, Stamps
+from distroml.runtime.folder.names import CACHES
+from distroml.runtime.folder.saves import CACHED_PATHS
+
+
+class Stamp(NamedTuple):
+    """What tells one version of a file from another without reading it."""
+
+    inode: int
+    size_bytes: int
+    modified_ns: int
+    changed_ns: int
+    """Unlike the time of modification, a script cannot set it, and a rename moves it."""
+    mode: int
+
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.mode)
+
+
+Stamps = dict[str, Stamp]
+"""By path."""
 
 
 class Listing(NamedTuple):
-    """Relative paths."""
+    """By relative paths."""
 
     files: Stamps
-    directories: list[str]
+    directories: Stamps
+    """Parents first, beginning with the one that was scanned."""
 
 
 class Scanner:
@@ -33,6 +54,8 @@ class Scanner:
 
     def __init__(self, root: Path, keep: Sequence[str]) -> None:
         self.root = root
+        self.left_out: set[str] = set()
+        """Further directories that are not entered."""
         lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
         try:
             self._patterns = PathSpec.from_lines("gitignore", lines)
@@ -42,7 +65,7 @@ class Scanner:
 
     def enters(self, directory: str) -> bool:
         """Whether something in a directory may be kept."""
-        if directory.rpartition("/")[2] in CACHES:
+        if directory.rpartition("/")[2] in CACHES or directory in self.left_out:
             return False
         for pattern in reversed(self._patterns.patterns):
             if pattern.include or pattern.match_file(f"{directory}/"):
@@ -51,8 +74,8 @@ class Scanner:
 
     def scan(self, below: str = "") -> Listing:
         """Files and links; no link is followed, and what vanishes meanwhile is left out."""
-        found = Listing({}, [below])
-        for directory in found.directories:
+        found, entered = Listing({}, {}), [below]
+        for directory in entered:
             prefix = f"{directory}/" if directory else ""
             with (
                 contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError),
@@ -62,13 +85,16 @@ class Scanner:
                     path = prefix + entry.name
                     if entry.is_dir(follow_symlinks=False):
                         if self.enters(path):
-                            found.directories.append(path)
+                            entered.append(path)
                     elif (
                         (entry.is_symlink() or entry.is_file())
                         and self.keeps(path)
                         and (stamp := self.stamp(path))
                     ):
                         found.files[path] = stamp
+                # After the listing, so that its time covers each deletion that the listing shows.
+                if stamp := self.stamp(directory):
+                    found.directories[directory] = stamp
         return found
 
     def stamp(self, path: str) -> Stamp | None:
@@ -80,4 +106,6 @@ class Scanner:
 
 
 def stamp_of(status: os.stat_result) -> Stamp:
-    return Stamp(status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode)
+    return Stamp(
+        status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
+    )

@@ -115,12 +115,16 @@ class FolderService:
         folder = job.folder or KeptFolder()
         match request:
             case NeedCode() if job.spec.code:
-                await self._supply(job.spec.code, job)
-            case NeedFolder():
-                for name in folder.trees:  # in turn, since they share most of their blobs
-                    await self._supply(name, job)
+                await self._supply(job.spec.code, job, job)
+            case NeedFolder(with_blobs=True):
+                source = job if job.folder else self._predecessor(job)
+                if source is not job:
+                    folder = replace(source.folder or folder, since=0, set_aside=())
+                for name in folder.working_trees:  # in turn, since they share most of their blobs
+                    await self._supply(name, job, source)
             case KeepFolder(commit=commit) if commit.since >= folder.since:
-                new = {commit.base, commit.part.tree} - {"", *folder.trees}
+                named = {commit.base, *commit.part.trees, *(one.tree for one in commit.set_aside)}
+                new = named - {"", *folder.trees}
                 if self._handover is not None:
                     await self._handover.take(job, new)
                 for name in new:
@@ -136,13 +140,30 @@ class FolderService:
         if name := commit.base if commit.since > folder.since else folder.base:
             with contextlib.suppress(DistroMLError):  # lost old files must not hold up new ones
                 base = (await self._blobs.read_tree(name, job)).blobs
-        own = (await self._blobs.read_tree(commit.part.tree, job)).blobs
+        own: dict[str, int] = {}
+        for name in commit.part.trees:
+            own |= (await self._blobs.read_tree(name, job)).blobs
         size_bytes = sum(own[blob] for blob in own.keys() - base.keys())
         part = replace(commit.part, size_bytes=size_bytes, base_bytes=sum(base.values()))
-        return replace(commit, part=part)
+        set_aside = [
+            replace(
+                one, size_bytes=sum((await self._blobs.read_tree(one.tree, job)).blobs.values())
+            )
+            for one in commit.set_aside
+        ]
+        return replace(commit, part=part, set_aside=tuple(set_aside))
 
-    async def _supply(self, name: str, job: Job) -> None:
-        await self._bring(name, job)
+    def _predecessor(self, job: Job) -> Job:
+        """The job whose files this one begins with; itself if there is none."""
+        other = job.spec.continues or job.spec.after
+        if other is None:
+            return job
+        if (found := self._state().jobs.get(other)) is None or found.project != job.project:
+            raise NotFound(f"Job '{other}', whose files this one begins with, is gone.")
+        return found
+
+    async def _supply(self, name: str, job: Job, source: Job) -> None:
+        await self._bring(name, source)
         if self._handover is not None:
             await self._handover.give(job, name)
 

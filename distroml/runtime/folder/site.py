@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Collection
 from pathlib import Path
-
-import msgspec
 
 from distroml.runtime.blobs.directory import BlobDirectory
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.folder.aside import Aside
+from distroml.runtime.folder.boundaries import Boundaries
 from distroml.runtime.folder.keeper import Keeper
 from distroml.runtime.folder.layout import RunDirectory
-from distroml.runtime.folder.ledger import Ledger, store
+from distroml.runtime.folder.ledger import Ledger
 from distroml.runtime.folder.names import is_program
 from distroml.runtime.folder.notices import Notices
 from distroml.runtime.folder.publishing import Publisher
@@ -20,6 +21,7 @@ from distroml.runtime.folder.scanning import Scanner
 from distroml.runtime.folder.union import Entries
 from distroml.runtime.folder.versions import Versions
 from distroml.runtime.folder.writers import Writers
+from distroml.trees import is_within
 
 
 class Site:
@@ -28,11 +30,13 @@ class Site:
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
         self.plan, self.link = plan, link
         self.run = run = RunDirectory(Path(plan.run_dir))
-        for directory in (run.files, run.versions, run.writers):
+        for directory in (run.files, run.versions, run.writers, run.boundaries):
             directory.mkdir(parents=True, exist_ok=True)
         self.scanner = Scanner(run.files, plan.spec.keep)
         self.versions = Versions(run.versions, BlobDirectory(plan.blob_dir))
         self.publisher = Publisher(plan, link, self.versions)
+        self.boundaries = Boundaries(run.boundaries)
+        self.aside = Aside(run, self.versions, plan.node)
         self.notices = Notices()
         self.code: Entries = {}
 
@@ -41,12 +45,21 @@ class Site:
 
     def keeper(self, ledger: Ledger) -> Keeper:
         pinned = set(filter(is_program, self.code))
+        self._leave_out(ledger.left_out)
         return Keeper(
-            ledger, self.scanner, self.versions, self.writers(ledger), pinned, self.notices
+            ledger,
+            self.scanner,
+            self.versions,
+            self.writers(ledger),
+            self.boundaries,
+            pinned,
+            self.notices,
         )
 
-    def store(self, ledger: Ledger) -> None:
-        store(self.run, msgspec.msgpack.encode(ledger))
+    def _leave_out(self, directories: Collection[str]) -> None:
+        """Beside these, a shipped ``.git`` is never kept: asking git anything may rewrite its index."""
+        is_shipped = any(is_within(path, ".git") for path in self.code)
+        self.scanner.left_out = {*directories, *([".git"] if is_shipped else [])}
 
     def mark_only_copy(self, is_so: bool) -> None:
         with contextlib.suppress(OSError):

@@ -3,15 +3,15 @@ same result."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from posixpath import basename, dirname, split
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
 from distroml.model import KeptFolder
-from distroml.runtime.folder.names import Numbered, checkpoint_of, is_log, numbered
-from distroml.trees import Entry, Tree, name_of, tree_of
+from distroml.runtime.folder import agreement
+from distroml.runtime.folder.agreement import Choice
+from distroml.runtime.folder.names import is_log
+from distroml.trees import SET_ASIDE, Entry, Tree, tree_of
 
 Entries = dict[str, Entry]
 """By path."""
@@ -27,103 +27,98 @@ def parents_of(path: str) -> Iterator[str]:
         yield path
 
 
-def union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Tree:
-    """The base with what each node has changed in it; ``trees`` has those of ``folder.trees``.
+def base_of(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
+    return by_path(trees[folder.base]) if folder.base else {}
 
-    If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
-    wins over a deletion.
+
+def has_moments(folder: KeptFolder) -> bool:
+    return bool(folder.parts) and all(part.moments for part in folder.parts)
+
+
+def as_listed(folder: KeptFolder, trees: Mapping[str, Tree], *, has_ended: bool = False) -> Tree:
+    """The files and links at the newest moment that all nodes have, and below ``SET_ASIDE`` what was taken back.
+
+    Args:
+        trees: those of ``folder.trees``.
+        has_ended: so the nodes will not agree on anything newer, which then counts as taken back.
     """
-    base = _base(folder, trees)
-    untouched, written = set(base), Entries()
+    if has_moments(folder):
+        entries = union_at(folder, trees, agreement.agreed(agreement.histories_of(folder)))
+    else:
+        entries = newest_union(folder, trees)
+    aside = taken_back(folder, trees, entries) if has_ended else {}
+    for one in folder.set_aside:
+        aside |= by_path(trees[one.tree])
+    entries |= {
+        f"{SET_ASIDE}/{path}": replace(one, path=f"{SET_ASIDE}/{path}")
+        for path, one in aside.items()
+    }
+    return tree_of(one for one in without_clashes(entries).values() if not one.is_directory)
+
+
+def union_at(folder: KeptFolder, trees: Mapping[str, Tree], choice: Choice | None) -> Entries:
+    chosen = zip(folder.parts, choice or (), strict=False)
+    return _merged(folder, trees, (part.moments[at].tree for part, at in chosen))
+
+
+def newest_union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
+    """The newest files of each node, whether or not they are of one moment."""
+    return _merged(folder, trees, (part.tree for part in folder.parts))
+
+
+def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
+    """What the nodes have written and ``chosen`` lacks, by the paths that it is set aside under."""
+    base, found = base_of(folder, trees), Entries()
     for part in folder.parts:
-        entries = by_path(trees[part.tree])
-        untouched &= entries.keys()
-        for path, entry in entries.items():
-            rival = written.get(path)
-            wins = rival is None or (entry.modified_ns > rival.modified_ns and not is_log(path))
-            if wins and entry != base.get(path):
-                written[path] = entry
-    return tree_of(without_clashes({path: base[path] for path in untouched} | written).values())
+        written = (one for one in trees[part.tree].entries if one != base.get(one.path))
+        found |= set_aside(lacking(written, chosen), folder.since, part.node)
+    return found
+
+
+def lacking(entries: Iterable[Entry], chosen: Entries) -> list[Entry]:
+    """The files and links whose contents ``chosen`` does not have at their paths."""
+    return [
+        one
+        for one in entries
+        if not one.is_directory
+        and not ((kept := chosen.get(one.path)) and (kept.blob, kept.link) == (one.blob, one.link))
+    ]
+
+
+def set_aside(entries: Iterable[Entry], generation: int, node: str) -> Entries:
+    moved = (replace(one, path=f"{generation}/{node}/{one.path}") for one in entries)
+    return {one.path: one for one in moved}
 
 
 def without_clashes(entries: Entries) -> Entries:
     """Where one path is both a file and a directory, the directory stays."""
-    directories = {parent for path in entries for parent in parents_of(path)}
-    return {path: entry for path, entry in entries.items() if path not in directories}
+    parents = {parent for path in entries for parent in parents_of(path)}
+    return {path: one for path, one in entries.items() if one.is_directory or path not in parents}
 
 
-def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
-    """The checkpoint directories that lack the files of some node, and are newer than all whole ones of their series."""
-    base = _base(folder, trees)
-    writers: dict[Numbered, set[str]] = defaultdict(set)
-    names: dict[Numbered, set[str]] = defaultdict(set)
-    for part in folder.parts:
-        for entry in trees[part.tree].entries:
-            if entry != base.get(entry.path) and (one := checkpoint_of(entry.path)):
-                writers[one].add(part.node)
-                names[one].add(entry.path.removeprefix(one.path))
+def _merged(folder: KeptFolder, trees: Mapping[str, Tree], names: Iterable[str]) -> Entries:
+    """The base with what each node has changed in it.
 
-    def lacks_a_node(one: Numbered) -> bool:
-        absent = [part for part in folder.parts if part.node not in writers[one]]
-        begun = (numbered(path) for part in absent for path in part.unfinished)
-        if any(up_to(one, begun)):
-            return True
-        if any(one.path in part.sharded for part in folder.parts):
-            return len(writers[one]) < folder.node_count
-        return any(
-            writers[one] < writers[other] and len(names[one]) < len(names[other])
-            for other in up_to(one, writers)
-        )
-
-    found, whole_series = [], set()
-    for one in sorted(writers.keys() - map(checkpoint_of, base), reverse=True):
-        if one.series not in whole_series and lacks_a_node(one):
-            found.append(one)
-        else:
-            whole_series.add(one.series)
-    return found
-
-
-def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:
-    """Remove some checkpoint directories. Returns the remaining entries and the contents of any
-    newly created blobs.
-
-    A link or file beside them that names one, such as DeepSpeed's ``latest``, is rewritten to name
-    the newest that is left.
+    If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
+    wins over a deletion.
     """
-    gone = set(dropped)
-    left = {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}
-    contents = []
-    for one in gone:
-        parent, name = split(one.path)
-        before = max(up_to(one, map(checkpoint_of, left)), default=None)
-        blobs = {name_of(f"{name}{end}".encode()): end for end in ("", "\n")}
-        for path, entry in list(left.items()):
-            if dirname(path) != parent or not (entry.link == name or entry.blob in blobs):
-                continue
-            if before is None:
-                del left[path]
-            elif entry.link:
-                left[path] = replace(entry, link=basename(before.path))
-            else:
-                contents.append(text := (basename(before.path) + blobs[entry.blob]).encode())
-                left[path] = replace(entry, blob=name_of(text), size_bytes=len(text))
-    return left, contents
+    base, logs = base_of(folder, trees), {path for part in folder.parts for path in part.logs}
+    untouched, written = set(base), Entries()
+    for name in names:
+        entries = by_path(trees[name])
+        untouched &= entries.keys()
+        for path, entry in entries.items():
+            if entry != base.get(path) and _wins(entry, written.get(path), logs):
+                written[path] = entry
+    # A directory gets a new time without anything being written that is kept.
+    for path in (base.keys() - untouched) & written.keys():
+        if written[path].is_directory:
+            del written[path]
+    return without_clashes({path: base[path] for path in untouched} | written)
 
 
-def without_deleted(entries: Entries, folder: KeptFolder) -> Entries:
-    """The entries without checkpoint directories that a script has deleted, where there is a newer one."""
-    found = sorted(filter(None, {*map(checkpoint_of, entries)}))
-    newest = {one.series: one for one in found}.values()
-    deleted = {path for part in folder.parts for path in part.deleted}
-    gone = {one for one in found if one.path in deleted and one not in newest}
-    return {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}
-
-
-def up_to(last: Numbered, others: Iterable[Numbered | None]) -> Iterator[Numbered]:
-    """Those of the series of ``last`` that are not newer than it."""
-    return (one for one in others if one and one.series == last.series and one <= last)
-
-
-def _base(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
-    return by_path(trees[folder.base]) if folder.base else {}
+def _wins(entry: Entry, rival: Entry | None, logs: Collection[str]) -> bool:
+    if rival is None:
+        return True
+    is_appended_to = not entry.is_directory and (entry.path in logs or is_log(entry.path))
+    return entry.modified_ns > rival.modified_ns and not is_appended_to

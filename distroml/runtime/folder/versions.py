@@ -1,4 +1,4 @@
-"""Copies of the last whole version of each file, to go back to.
+"""Copies of the files of a working directory at its last moments, to go back to.
 
 Most are replaced before they are ever committed. So they are the run's own and not synced, and
 become blobs of the node, by a hard link, only when they are about to be committed.
@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from distroml.runtime.blobs.directory import CHUNK_BYTES, BlobDirectory
 from distroml.runtime.folder.holding import Held
+from distroml.runtime.folder.scanning import Stamp
 from distroml.trees import Entry
 
 RESERVE_BYTES = 64 * 1024**2
@@ -30,9 +31,8 @@ class Versions:
     def __init__(self, directory: Path, blobs: BlobDirectory) -> None:
         self._own, self.blobs = BlobDirectory(directory), blobs
 
-    def add(self, path: str, file: Held) -> Entry:
-        """Copy a file, up to the size in its stamp."""
-        stamp = file.stamp
+    def add(self, path: str, file: Held, stamp: Stamp) -> Entry:
+        """Copy a file, up to the size in ``stamp``."""
         if file.link:
             file.link.encode()  # raises for what no tree can hold
             return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)

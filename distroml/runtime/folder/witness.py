@@ -13,13 +13,12 @@ import select
 import struct
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Final
 
 from distroml.runtime.folder.holding import Held
-from distroml.runtime.folder.names import is_log
-from distroml.runtime.folder.saves import Stamps
-from distroml.runtime.folder.scanning import Scanner
+from distroml.runtime.folder.scanning import Scanner, Stamps
 from distroml.runtime.folder.writers import Writers
 
 MAX_WATCHES = 4096
@@ -28,33 +27,48 @@ WAIT_MS = 200
 REST_PARTS = 20
 """The pause, as a multiple of the time worked; the CPU belongs to the scripts."""
 
-_CLOSE_WRITE, _MOVED_TO, _CREATE, _DELETE = 0x8, 0x80, 0x100, 0x200
+_ATTRIB, _CLOSE_WRITE, _MOVED_TO, _CREATE, _DELETE = 0x4, 0x8, 0x80, 0x100, 0x200
 _IGNORED, _IS_DIRECTORY = 0x8000, 0x4000_0000
 _EVENT: Final = struct.Struct("iIII")
 _libc = ctypes.CDLL(None)
 
 
 class Witness:
-    """Sets ``news`` whenever something has happened in the directory."""
+    """Sets ``news`` whenever something has happened in the directory, and ``call`` too when somebody waits for an answer.
 
-    def __init__(self, scanner: Scanner, writers: Writers, news: threading.Event) -> None:
-        self._scanner, self._writers, self._news = scanner, writers, news
+    Args:
+        calls: a directory in which processes touch a file for that.
+        is_ongoing: whether a file is one whose changes are not urgent.
+    """
+
+    def __init__(
+        self,
+        scanner: Scanner,
+        writers: Writers,
+        news: threading.Event,
+        call: threading.Event,
+        calls: Path,
+        is_ongoing: Callable[[str], bool],
+    ) -> None:
+        self._scanner, self._writers, self._is_ongoing = scanner, writers, is_ongoing
+        self._news, self._call = news, call
         self._descriptor: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self._lock = threading.Lock()
         self._directories: dict[int, str] = {}
         self._closed: Stamps = {}
-        self._renamed: Stamps = {}
         self._over = self._descriptor < 0
+        self._calls: int = _libc.inotify_add_watch(
+            self._descriptor, bytes(calls), _ATTRIB | _CREATE
+        )
         if not self._over:
             self._watch(scanner.scan().directories)
             threading.Thread(target=self._live, name="folder-witness", daemon=True).start()
 
-    def take(self) -> tuple[Stamps, Stamps]:
-        """Since the last call: the versions that a script has finished, and those that came with a renamed directory."""
+    def take(self) -> Stamps:
+        """The files that a script has finished since the last call."""
         with self._lock:
             self._read()
-            taken = self._closed, self._renamed
-            self._closed, self._renamed = {}, {}
+            taken, self._closed = self._closed, {}
         return taken
 
     def close(self) -> None:
@@ -78,7 +92,7 @@ class Witness:
             with contextlib.suppress(OSError):
                 if mask & _IS_DIRECTORY:
                     self._on_directory(path, mask)
-                elif is_log(path) or not self._scanner.keeps(path):
+                elif self._is_ongoing(path) or not self._scanner.keeps(path):
                     continue
                 elif mask & (_CLOSE_WRITE | _MOVED_TO):
                     with Held(self._scanner.root / path) as file:
@@ -94,7 +108,7 @@ class Witness:
             inside = self._scanner.scan(path)
             self._watch(inside.directories)
             if mask & _MOVED_TO:
-                self._renamed |= inside.files
+                self._closed |= inside.files
 
     def _watch(self, directories: Iterable[str]) -> None:
         for directory in directories:
@@ -115,6 +129,9 @@ class Witness:
             at += _EVENT.size + length
             if mask & _IGNORED:
                 self._directories.pop(watch, None)
+            elif watch == self._calls:
+                self._call.set()
+                self._news.set()
             elif watch in self._directories:
                 name = os.fsdecode(data[at - length : at].rstrip(b"\0"))
                 yield posixpath.join(self._directories[watch], name), mask

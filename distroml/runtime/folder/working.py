@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import time
-from collections.abc import Callable
 
 from distroml.errors import DistroMLError
 from distroml.runtime.control.console import say
@@ -14,11 +14,13 @@ from distroml.runtime.control.meetings import LARGEST_VALUE, BarrierTimeout
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.folder.code import shipped
 from distroml.runtime.folder.layout import Check, locked
-from distroml.runtime.folder.ledger import Ledger, load
-from distroml.runtime.folder.restoring import Restorer
+from distroml.runtime.folder.ledger import load, store
+from distroml.runtime.folder.notices import say_set_aside
+from distroml.runtime.folder.publishing import offer_of
+from distroml.runtime.folder.restoring import Restart, Restorer
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.watching import RETRY_S, Watch
-from distroml.runtime.folder.writers import OwnWriter, Scripts, Status, Writers
+from distroml.runtime.folder.writers import OwnWriter, Status, Writers
 from distroml.trees import is_within
 
 CHECK_S = 0.1
@@ -26,6 +28,7 @@ FINISH_S = 90.0
 """How long the last files of a job wait for a disk or store that fails."""
 FAILED_S = 3.0
 """How long the news of a failure waits for the files that may explain it."""
+_FIRST = Restart()
 
 
 class Folder:
@@ -44,10 +47,11 @@ class Folder:
         """Paths of the shipped files."""
         self.saved = False
         """Whether earlier scripts have left something to resume from; the same for all ranks."""
-        self._written: frozenset[str] = frozenset()
+        self._own: frozenset[str] = frozenset()
+        self._inherited: frozenset[str] = frozenset()
 
-    def prepare(self, join: Join, check: Check) -> None:
-        """Return when the directories of all ranks have the code, and the same whole version of all that scripts wrote.
+    def prepare(self, join: Join, check: Check, restart: Restart = _FIRST) -> None:
+        """Return when the directories of all ranks have the code, and what scripts wrote as it was at one moment.
 
         Called by every rank of the generation, once no script of an earlier one writes on its node.
 
@@ -63,10 +67,11 @@ class Folder:
             self.code = frozenset(site.code)
         if join.local_rank == 0:
             with self._turn(check):
-                restorer = Restorer(site, join, check)
+                restorer = Restorer(site, join, restart, check)
                 restorer.judge()
                 if join.node_count > 1:
                     self._agree(restorer, check)
+                    restorer.start_clock()
                 elif not restorer.go_on_alone():
                     restorer.take_union(restorer.commit())
         elif join.node_count > 1:
@@ -74,23 +79,19 @@ class Folder:
         if join.node_count == 1 < join.world_size:
             self._meet(check, ready=0)
         ledger = load(site.run)
-        self.saved, self._written = ledger.saved, frozenset({*ledger.entries, *ledger.unkept})
+        self.saved, self._own = ledger.saved, frozenset(ledger.own)
+        self._inherited = frozenset(ledger.entries.keys() - self._own)
 
-    def is_only_shipped(self, path: str) -> bool:
-        """Whether a file or directory came with the code, and earlier scripts have written nothing to it."""
-        is_shipped = any(is_within(one, path) for one in self.code)
-        return is_shipped and not any(is_within(one, path) for one in self._written)
+    def is_foreign(self, path: str) -> bool:
+        """Whether a file or directory came with the code or from another job, and this job has written nothing to it."""
+        came = any(is_within(one, path) for one in (*self.code, *self._inherited))
+        return came and not any(is_within(one, path) for one in self._own)
 
-    def watch(self, join: Join, pid: int, stepped_s: Callable[[], float | None]) -> None:
-        """Keep what is written from now on, in the background.
-
-        Args:
-            pid: of this worker's script.
-            stepped_s: when (monotonic) it made its last step, never later than that; None: it is not known to have made one.
-        """
+    def watch(self, join: Join, pid: int) -> None:
+        """Keep what is written from now on, in the background. ``pid`` is that of this worker's script."""
         if self._watch is not None:
             self._watch.stop()
-        writer = OwnWriter(self._site.run.writers, join, pid, stepped_s)
+        writer = OwnWriter(self._site.run.writers, join, pid)
         self._watch = Watch(self._site, join.generation, writer)
 
     def pause(self) -> None:
@@ -117,27 +118,31 @@ class Folder:
         writers = Writers(site.run.writers, join.generation, join.local_world_size)
         if not writers.have_reached(Status.TERMINATED):
             return
-        scripts = writers.ending() or Scripts.FAILED
         ends_s = time.monotonic() + FINISH_S
         while True:
             try:
-                ledger = self._commit(join, scripts, check)
-                if not ledger.unkept:
-                    self._leave(stays=scripts is not Scripts.DONE and self._has_doubts(ledger))
-                    return
-                if not ledger.has_room(ledger.unkept):  # unlike a full disk, this is permanent
-                    break
+                has_all = self._commit(join, check, is_final=True, sets_aside=True)
+                self._leave(stays=not has_all)
+                return
             except (DistroMLError, OSError) as error:
                 site.say_uncommitted(error)
+                if (
+                    getattr(error, "errno", 0) == errno.EDQUOT
+                ):  # unlike a full disk, this is permanent
+                    break
             if time.monotonic() >= ends_s:
                 break
             time.sleep(RETRY_S)
             check()
         self._leave(stays=True)
 
-    def leave_failed(self) -> None:
-        """The script has failed, and the job may end with that: commit what is whole, if that does not take long."""
-        self.pause()
+    def leave_failed(self, *, by_itself: bool) -> None:
+        """The script has failed, and the job may end with that: commit its files, if that does not take long.
+
+        Args:
+            by_itself: not because another rank was lost.
+        """
+        self._end_watch(Status.FAILED if by_itself else Status.INTERRUPTED)
         ends_s = time.monotonic() + FAILED_S
 
         def check() -> None:
@@ -145,16 +150,13 @@ class Folder:
                 raise TimeoutError
 
         if self._join is not None:
-            stays = True
+            is_safe, is_final = False, self._join.local_world_size == 1
             with contextlib.suppress(DistroMLError, OSError):
-                stays = self._has_doubts(self._commit(self._join, Scripts.FAILED, check))
-            self._leave(stays=stays, unless=", unless it starts again")
-
-    def _has_doubts(self, ledger: Ledger) -> bool:
-        return self._site.keeper(ledger).has_doubts
+                is_safe = self._commit(self._join, check, is_final=is_final, sets_aside=by_itself)
+            self._leave(stays=not is_safe, unless=", unless it starts again")
 
     def _leave(self, *, stays: bool, unless: str = "") -> None:
-        """Whether a save is whole is only inferred, so the end of a job deletes nothing that was not kept."""
+        """The end of a job deletes nothing that was not kept."""
         self._site.mark_only_copy(stays)
         if strays := self._site.run.strays():
             say(
@@ -183,18 +185,34 @@ class Folder:
 
         return locked(run.lock, ask)
 
-    def _commit(self, join: Join, scripts: Scripts, check: Check) -> Ledger:
-        """Look once more, and commit."""
+    def _commit(self, join: Join, check: Check, *, is_final: bool, sets_aside: bool) -> bool:
+        """Look once more, and commit. Returns whether that has all files.
+
+        Args:
+            is_final: no script of the node writes any more.
+            sets_aside: files that were left in the middle of a save are committed as set aside.
+        """
         site = self._site
         with self._turn(check):
             ledger = load(site.run)
             if ledger.generation != join.generation or not ledger.scripts:
-                return ledger  # it is the next generation's by now
-            site.keeper(ledger).look(scripts)
-            site.store(ledger)
-            offer = site.publisher.offer(ledger)
-        site.publisher.publish(offer, join.generation, check)
-        return ledger
+                return True  # it is the next generation's by now
+            keeper = site.keeper(ledger)
+            left = keeper.assess(site.writers(ledger).ending())
+            has_all = not left.doubt and keeper.keep_left(left, is_final=is_final)
+            if left.doubt and sets_aside:
+                has_all = site.aside.copy(left.changes.files, ledger)
+                say(f"distroml: the script ended in the middle of a save: {left.doubt}")
+                say_set_aside(left.changes.files, site.plan.job_id)
+            site.aside.gather(ledger)
+            ledger.versions = site.publisher.needed(ledger)
+            store(site.run, ledger)
+        site.publisher.publish(offer_of(ledger), join.generation, check)
+        if is_final:
+            site.aside.drop_committed(ledger, site.publisher.committed)
+        if keeper.problem is not None:
+            raise keeper.problem
+        return has_all and not ledger.left_out
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:
         """All nodes commit, and then all take what was committed; repeated if a late commit came

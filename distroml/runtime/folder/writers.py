@@ -1,4 +1,4 @@
-"""The scripts that write in one working directory: whether they all live, and when they last made a step.
+"""The scripts that write in one working directory: whether they all live, and how they have ended.
 
 A process that is killed closes its files like one that is done with them. So a closed file counts only if all scripts of the node
 are seen to live *afterwards*. Each worker keeps a record of its own script, which the others read.
@@ -10,7 +10,6 @@ import contextlib
 import os
 import struct
 import threading
-import time
 from collections.abc import Callable
 from enum import Enum, IntEnum, auto
 from pathlib import Path
@@ -18,9 +17,7 @@ from typing import Final, NamedTuple
 
 from distroml.runtime.control.messages import Join
 
-_RECORD: Final = struct.Struct("<5q")
-FILE_CLOCK_LAG_NS = 20_000_000
-"""The times of files come from a clock that is behind by a tick of the kernel."""
+_RECORD: Final = struct.Struct("<3q")
 _PF_EXITING: Final = 0x4
 """Set by the kernel before it closes the files of a process."""
 _WRAPPERS: Final = frozenset({b"sh", b"bash", b"dash", b"zsh", b"uv", b"make", b"timeout"})
@@ -31,20 +28,21 @@ class Status(IntEnum):
 
     RUNNING = 0
     INTERRUPTED = 1
-    TERMINATED = 2
+    FAILED = 2
+    """It ended with an error of its own."""
+    TERMINATED = 3
     """It was asked to end, and a signal ended it."""
-    STOPPED = 3
+    STOPPED = 4
     """It was asked to end, and did so by itself."""
-    DONE = 4
+    DONE = 5
 
 
 class Scripts(Enum):
     """What has become of all scripts of a node."""
 
-    RUNNING = auto()
     KILLED = auto()
-    """They were killed and will restart soon."""
     FAILED = auto()
+    """One of them ended with an error of its own."""
     STOPPED = auto()
     """They stopped on request, and some had time to save."""
     DONE = auto()
@@ -53,11 +51,8 @@ class Scripts(Enum):
 class Record(NamedTuple):
     """What a worker says of its script."""
 
-    rank: int
     pid: int
     status: int = Status.RUNNING
-    stepped_ns: int = 0
-    """It has made a step after this time; 0: none was counted."""
     asked_ns: int = 0
     """When it was asked to stop, if it then ended without an error."""
 
@@ -65,27 +60,15 @@ class Record(NamedTuple):
 class OwnWriter:
     """This worker's script; thread-safe."""
 
-    def __init__(
-        self, directory: Path, join: Join, pid: int, stepped_s: Callable[[], float | None]
-    ) -> None:
+    def __init__(self, directory: Path, join: Join, pid: int) -> None:
         self._path = directory / f"{join.generation}.{join.rank}"
-        self._record, self._stepped_s = Record(join.rank, pid), stepped_s
+        self._record = Record(pid)
         self._lock = threading.Lock()
-        self._noted_s: float | None = None
         self._update()
 
     def become(self, status: Status, asked_ns: int = 0) -> None:
         if status > self._record.status:
             self._update(status=status, asked_ns=asked_ns)
-            self.note_step()
-
-    def note_step(self) -> None:
-        """Record when it made its last step."""
-        at_s = self._stepped_s()
-        if at_s and at_s != self._noted_s:
-            self._noted_s = at_s
-            booted_ns = time.clock_gettime_ns(time.CLOCK_REALTIME) - time.monotonic_ns()
-            self._update(stepped_ns=booted_ns + int(at_s * 1e9) - FILE_CLOCK_LAG_NS)
 
     def _update(self, **changes: int) -> None:
         # Without a record no file is considered closed, which is safe.
@@ -112,34 +95,31 @@ class Writers:
         """Whether each one runs or has done its work, so that none has left a file half written."""
         return self._all(
             lambda one: (
-                one.status == Status.DONE or (one.status == Status.RUNNING and _runs(one.pid))
+                one.status == Status.DONE or (one.status == Status.RUNNING and runs(one.pid))
             )
         )
 
     def have_reached(self, status: Status) -> bool:
         return self._all(lambda one: one.status >= status)
 
-    def ending(self) -> Scripts | None:
-        """How they ended, if that was in good order."""
+    def ending(self) -> Scripts:
+        """How they ended."""
         if self.have_reached(Status.DONE):
             return Scripts.DONE
-        had_time = any(one.status == Status.STOPPED for one in self.records())
-        return Scripts.STOPPED if had_time and self.have_reached(Status.TERMINATED) else None
+        statuses = {one.status for one in self.records()}
+        if Status.STOPPED in statuses and self.have_reached(Status.TERMINATED):
+            return Scripts.STOPPED
+        return Scripts.FAILED if Status.FAILED in statuses else Scripts.KILLED
 
     def chose_to_write(self, modified_ns: int) -> bool:
         """Whether all had been asked to stop by then and ended cleanly, so that no signal cut this write short."""
         return self._all(lambda one: 0 < one.asked_ns < modified_ns)
 
-    def stepped_ns(self) -> int:
-        """All that still train have made a step after this time; 0: none was counted."""
-        training = (one for one in self.records() if one.status != Status.DONE)
-        return min((one.stepped_ns for one in training if one.stepped_ns), default=0)
-
     def _all(self, holds: Callable[[Record], bool]) -> bool:
         return sum(map(holds, self.records())) >= self._count
 
 
-def _runs(pid: int) -> bool:
+def runs(pid: int) -> bool:
     try:
         head, _, tail = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")
     except OSError:
@@ -150,5 +130,5 @@ def _runs(pid: int) -> bool:
     if head.partition(b"(")[2] in _WRAPPERS:  # which outlives the process that writes by a moment
         with contextlib.suppress(OSError):
             children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-            return bool(children) and all(_runs(int(child)) for child in children)
+            return bool(children) and all(runs(int(child)) for child in children)
     return True

@@ -58,7 +58,7 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
     """
     found: dict[str, Entry] = {}
     # No file of these is ever deleted, nor written again with other contents, so the order of the trees does not matter.
-    for name in job.folder.trees if job.folder else ():
+    for name in job.folder.working_trees if job.folder else ():
         entries = (await blobs.bring(name, job)).entries
         found |= {one.path: one for one in entries if one.blob and one.path.startswith(RESULTS)}
     if sum(one.size_bytes for one in found.values()) > MAX_INDEX_BYTES:

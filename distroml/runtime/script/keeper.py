@@ -15,12 +15,14 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.environments.secrets import secrets_of
 from distroml.runtime.environments.venvs import interpreter_for
 from distroml.runtime.folder.code import unpack_code
+from distroml.runtime.folder.restoring import Restart
 from distroml.runtime.folder.working import Folder
 from distroml.runtime.script import contract
 from distroml.runtime.script.on_restart import restart_words
-from distroml.runtime.script.place import interface_of
+from distroml.runtime.script.place import LastStart, interface_of
 from distroml.runtime.script.processes import descendants, end_all, reap, send
 from distroml.runtime.script.programs import Launch, Program
+from distroml.runtime.script.same_path import SamePath, View
 from distroml.runtime.script.standby import Activity, Reserve
 from distroml.runtime.script.tenancy import await_vacancy
 from distroml.spec_scripts import command_of, variables_of
@@ -48,7 +50,13 @@ class Keeper:
         self._terminated_all = False
         self.launch: Launch | None = None
         """How the script was last started."""
+        self.was_told_to_resume = False
+        """Whether the words of ``on_restart`` were added then."""
+        self.last_start = LastStart()
         self.folder = Folder(plan, link)
+        self._same_path = SamePath(Path(plan.run_dir), plan.node)
+        self.view: View | None = None
+        """The folder as scripts see it, from ``prepare`` on."""
         self.reserve = Reserve(self._root, wanted=plan.spec.standby)
         self.program: Program | None = None
         """The script. One that uses ``distroml.elastic`` stays between generations."""
@@ -67,13 +75,19 @@ class Keeper:
         self._python = interpreter_for(plan, code, check)
         self._variables = contract.inherited(os.environ, self._python) | own
 
-    def prepare(self, join: Join, check: Callable[[], None]) -> None:
+    def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
         """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
         await_vacancy(self._root, join.generation, check)
-        self.folder.prepare(join, check)
+        self.view = self._same_path.view(self._variables, check)
+        if join.generation > 1 or join.node_count > 1:
+            self._same_path.warn()
+        self.folder.prepare(join, check, restart)
 
-    def start(self, join: Join, late: Mapping[str, str]) -> Program:
+    def start(self, join: Join, late: Mapping[str, str], *, lacked_save: bool) -> Program:
         """Have the script be this rank: the one that has survived, else the standby process, else a new one.
+
+        Args:
+            lacked_save: the last start was given the words of ``on_restart``, and did not find what they refer to.
 
         Raises:
             InvalidSpec: there is no such command or file.
@@ -82,16 +96,19 @@ class Keeper:
         if self.program is not None:
             self.program.tenancy.begin(join.generation)
             return self.program
-        restarts = join.generation > 1
+        spec, restarts = self._plan.spec, join.generation > 1
+        may_resume = restarts or spec.continues is not None
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
-        resumes = restarts and (self.folder.saved or "*" in self._plan.spec.on_restart)
-        on_restart = self._plan.spec.on_restart if resumes else ""
-        added = restart_words(on_restart, launch.folder, self.folder.is_only_shipped)
+        resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
+        added = restart_words(
+            spec.on_restart if resumes else "", launch.folder, self.folder.is_foreign
+        )
+        self.was_told_to_resume = bool(added)
         prepared, why_cold = self.reserve.take(launch)
         if restarts:
             how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
             say(f"distroml: {how}")
-        if restarts and self._plan.spec.on_restart:
+        if may_resume and spec.on_restart:
             told = shlex.join(added) or "nothing, since the job's folder has no save for it"
             say(f"distroml: on_restart adds {told}")
         self.program = prepared or Program(launch, self._root)
@@ -148,4 +165,5 @@ class Keeper:
             environment,
             self.folder.path,
             bool(spec.on_restart),
+            self.view,
         )

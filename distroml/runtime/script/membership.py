@@ -14,18 +14,21 @@ from distroml.errors import InvalidSpec
 from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.data_waits import WaitMeter
+from distroml.runtime.control.error_text import MAX_ERROR_BYTES, clip, is_echo
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.meetings import NotMet
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Rendezvous, WorkerPlan
 from distroml.runtime.control.protocol import rendezvous_prefix
+from distroml.runtime.folder.restoring import Restart
 from distroml.runtime.script import contract
 from distroml.runtime.script.alarm import Alarm
 from distroml.runtime.script.failure import end_of
 from distroml.runtime.script.keeper import Keeper
 from distroml.runtime.script.observer import Observer
+from distroml.runtime.script.on_restart import lacked_save
 from distroml.runtime.script.orders import Orders
-from distroml.runtime.script.place import Offer, Place
+from distroml.runtime.script.place import LastStart, Offer, Place
 from distroml.runtime.script.programs import Program
 from distroml.runtime.script.progress import Saves, ScriptProgress
 from distroml.runtime.script.relay import Relay
@@ -85,7 +88,7 @@ class Membership:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
         self._place: Place | None = None
-        self._has_survivors = self._has_warned = False
+        self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
         """Whether the log has yet to say what came of this restart."""
         self._asked_ns = 0
@@ -133,12 +136,21 @@ class Membership:
             self._kill()
         keeper.install(self._while_preparing)
         self._place = Place(join.host, keeps_store=join.rank == 0)
-        offers = self._exchange(self._place.offer(self.progress.saves, keeper.program is not None))
+        offers = self._exchange(
+            self._place.offer(self.progress.saves, keeper.program is not None, keeper.last_start)
+        )
+        self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
         for offer in offers:
             self.progress.learn(offer.saves)
         self.status.mark(met_at=host_time())
-        keeper.prepare(join, self._while_preparing)
+        restart = Restart(
+            survivors={
+                node for node, offer in zip(join.nodes, offers, strict=False) if offer.survivor
+            },
+            failed_at_start=any(offer.last_start.failed_at_start for offer in offers),
+        )
+        keeper.prepare(join, self._while_preparing, restart)
         if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
             raise _Stopped
         told = contract.of_generation(join, offers[0].store, [one.address for one in offers])
@@ -161,10 +173,11 @@ class Membership:
         join, keeper = self._join, self._keeper
         log = Path(self._around.plan.log_path)
         observer = Observer(self.progress, log, keeper.folder.path, reads=join.rank == 0)
-        program = keeper.start(join, late)
+        program = keeper.start(join, late, lacked_save=self._lacked_save)
+        keeper.last_start = LastStart(keeper.last_start.error)
         observer.begin(program)
         self._observer = observer
-        keeper.folder.watch(join, program.pid, observer.last_step_s)
+        keeper.folder.watch(join, program.pid)
         self._relay.begin(join)
         files = "its own files" if keeper.folder.saved else "scratch"
         how = "after a cold start" if program.is_cold else "in standby processes"
@@ -275,10 +288,24 @@ class Membership:
         self._look(observer)
         self._kill()
         if exit_code > 0:
-            self._keeper.folder.leave_failed()
+            by_itself = not is_echo(end.error)
+            if by_itself:
+                self._note_failure(end.error or end.last_line or f"exit code {exit_code}")
+            self._keeper.folder.leave_failed(by_itself=by_itself)
         if self._around.orders.is_to_end(self._join.generation):  # another rank heard that first
             return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
+
+    def _note_failure(self, error: str) -> None:
+        """A script that fails at once may have been given half a save, or none."""
+        keeper, at_start = self._keeper, not self.progress.counted
+        folder = keeper.view.path if keeper.view else keeper.folder.path
+        may_lack = at_start and keeper.was_told_to_resume and not self.progress.saves
+        keeper.last_start = LastStart(
+            error=clip(error, MAX_ERROR_BYTES),
+            failed_at_start=at_start and clip(error, MAX_ERROR_BYTES) != keeper.last_start.error,
+            lacked_save=may_lack and lacked_save(error, folder),
+        )
 
     def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
         keeper = self._keeper

@@ -64,11 +64,6 @@ class Observer:
         with self._lock:
             self._program = None
 
-    def last_step_s(self) -> float | None:
-        """When (monotonic) its optimizer last made a step, as of this moment; thread-safe."""
-        self._hear()
-        return self.progress.last_step_s
-
     def records(self) -> list[MetricRecord]:
         """The metrics since the last call."""
         with self._lock:

@@ -13,12 +13,12 @@ from distroml.spec_scripts import command_of
 
 
 def restart_words(
-    on_restart: str, folder: Path, only_shipped: Callable[[str], bool] = lambda path: False
+    on_restart: str, folder: Path, is_foreign: Callable[[str], bool] = lambda path: False
 ) -> list[str]:
     """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a match there are no words.
 
     Args:
-        only_shipped: whether a path came with the code and was not written since. That is no save of this job.
+        is_foreign: whether a path came with the code or from another job, and was not written since. That is no save of this job.
     """
     words = []
     for word in command_of(on_restart, "on_restart"):
@@ -27,12 +27,18 @@ def restart_words(
                 re.split(r"(?<==)", word, maxsplit=1) if _is_option(word) else ("", word)
             )
             found = glob.glob(pattern, root_dir=folder, recursive=True)
-            matches = [one for one in found if not only_shipped(os.path.normpath(one))]
+            matches = [one for one in found if not is_foreign(os.path.normpath(one))]
             if not matches:
                 return []
             word = name + max(matches, key=_natural_order)
         words.append(word)
     return words
+
+
+def lacked_save(error: str, folder: Path) -> bool:
+    """Whether an error says that a file in the working directory is missing."""
+    found = re.match(r"FileNotFoundError.*?No such file or directory: '?([^']+)", error)
+    return found is not None and Path(os.path.normpath(folder / found[1])).is_relative_to(folder)
 
 
 def _is_option(word: str) -> bool:

@@ -21,6 +21,17 @@ STORE_TIMEOUT_S = 60.0
 SIOCGIFADDR = 0x8915
 
 
+class LastStart(Struct, frozen=True, array_like=True):
+    """What a worker knows of how its script ended in the generation before."""
+
+    error: str = ""
+    """The last one that it failed with by itself, in any generation."""
+    failed_at_start: bool = False
+    """It failed before its first step, and with another error than that before."""
+    lacked_save: bool = False
+    """It was told to resume, and failed for a missing file although no save of it is known."""
+
+
 class Offer(Struct, frozen=True, array_like=True):
     """What each rank publishes as a generation begins."""
 
@@ -32,6 +43,7 @@ class Offer(Struct, frozen=True, array_like=True):
     """The saves that it knows of."""
     survivor: bool
     """Whether its script has stayed, with its state."""
+    last_start: LastStart
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -54,9 +66,9 @@ class Place:
         self._store: Any = None
         self._store_address = f"{self._host}:{self._open_store(host)}" if keeps_store else ""
 
-    def offer(self, saves: Saves, survivor: bool) -> Offer:
+    def offer(self, saves: Saves, survivor: bool, last_start: LastStart) -> Offer:
         address = f"{self._host}:{self._reserved.getsockname()[1]}"
-        return Offer(address, self._store_address, saves, survivor)
+        return Offer(address, self._store_address, saves, survivor, last_start)
 
     def close(self) -> None:
         """Offer nothing any more."""

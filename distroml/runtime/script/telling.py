@@ -1,4 +1,4 @@
-"""``distroml.log``: metrics that a script reports explicitly. Runs in the script's process, and
+"""``distroml.log`` and ``distroml.saved``: what a script reports explicitly. Runs in the script's process, and
 needs no torch."""
 
 from __future__ import annotations
@@ -37,6 +37,15 @@ def log(
     number = None if step is None else _checked(step)
     if (rank := _rank()) is not None:
         rank.log(metrics, number)
+
+
+def saved() -> None:
+    """Declare that a save is complete: a restart finds the working directory as it is now, until the next call.
+
+    Call it after each save, on any rank, once all ranks have written their files. Outside of a script's job it does nothing.
+    """
+    if (rank := _rank()) is not None:
+        rank.saved()
 
 
 def count_steps(completed: Callable[[], int]) -> None:

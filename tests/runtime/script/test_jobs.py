@@ -226,7 +226,9 @@ async def test_output_beside_the_working_directory_stays_and_the_log_says_where(
     (told,) = await job.lines("distroml: ../weights.bin: ", 1)
     run = Path(told.partition(" stays in ")[2].split()[0])
     # A run that ends later is swept by the same loop: once it is gone, this one has been passed over.
-    await job.submit("import os; print('in', os.getcwd())", workers=6)
+    await job.submit(
+        "import os; print('in', os.getcwd())", workers=6, env={"DISTROML_SAME_PATH": "0"}
+    )
     await job.ended("COMPLETED")
     (later,) = {Path(one).parent for one in await job.lines("in ", 6) if str(run.parent) in one}
     await job.cluster.until(

@@ -13,6 +13,13 @@ DIRECTORY = "DISTROML_PROGRAM"
 GATE = "DISTROML_GATE"
 """Variable of a standby process: the descriptor on which it is released."""
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
+FILES, BOUNDARIES = "../../files", "../../keeping/boundaries"
+"""From that directory: the working directory, and where each process that trains has a file named by its pid."""
+COUNT, PASSED_NS, WAITS_AT, SAVING, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(9)
+"""The 64-bit numbers in such a file; ``folder.boundaries`` explains them. The worker writes the last three."""
+FIELD_COUNT = 9
+FILE_CLOCK = 5
+"""CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
 
 
 class Line:

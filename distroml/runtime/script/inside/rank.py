@@ -8,6 +8,7 @@ import sys
 import time
 
 from . import renames, stacks
+from .boundaries import Boundaries
 from .imports import Imports, wrap
 from .line import DIRECTORY, GATE, IMPORTS, Line
 
@@ -32,7 +33,7 @@ def install() -> None:
     renames.install()
     line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
     gate = _gate(directory, line, imports) if GATE in os.environ else None
-    current = Rank(line, gate)
+    current = Rank(line, gate, Boundaries(directory))
     current.watch(imports)
     sys.meta_path.insert(0, imports)
     line.tell("Started", os.getpid())
@@ -54,8 +55,8 @@ def _gate(directory: str, line: Line, imports: Imports) -> Gate:
 class Rank:
     """One process of a script."""
 
-    def __init__(self, line: Line, gate: Gate | None) -> None:
-        self._line, self._gate = line, gate
+    def __init__(self, line: Line, gate: Gate | None, boundaries: Boundaries) -> None:
+        self._line, self._gate, self._boundaries = line, gate, boundaries
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self.own_count: Callable[[], int] | None = None
@@ -65,6 +66,9 @@ class Rank:
         imports.after("torch", lambda _: None)  # what has a hook is imported without collections
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
+        imports.after(
+            "safetensors.torch", lambda module: wrap(module, "save_file", self._writes_natively)
+        )
         imports.after(
             "torch.distributed.distributed_c10d",
             lambda module: wrap(module, "init_process_group", self._meet),
@@ -86,6 +90,10 @@ class Rank:
             step = self.own_count()
         for name, value in values.items():
             self._line.tell("Logged", step, name, repr(value))  # JSON has no NaN
+
+    def saved(self) -> None:
+        self._wait("declares a save")
+        self._boundaries.declare()
 
     def _wait(self, before: str) -> None:
         if self._gate is not None:
@@ -116,7 +124,13 @@ class Rank:
             return around
 
         wrap(module, "save", telling("Saved", 1))
+        wrap(module, "save", self._writes_natively)
         wrap(module, "load", telling("Loaded", 0))
+
+    def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
+        self._boundaries.writes(path)
+        return save(*arguments, **named)
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on
@@ -124,14 +138,16 @@ class Rank:
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
         """Several optimizers make one step together; the next one begins when one of them comes again."""
-        if _is_compiling() or self.own_count is not None:
+        if _is_compiling():
             return
-        if not self._stepped:
-            self._wait("trains")
-            self._line.tell("Stepped", time.monotonic(), _steps_of(optimizer), os.getpid())
-        elif id(optimizer) in self._stepped:
+        is_first = not self._stepped
+        if is_first or id(optimizer) in self._stepped:
             self._stepped.clear()
-            self._line.tell("Stepped", time.monotonic(), None, os.getpid())
+            self._wait("trains")
+            if self.own_count is None:
+                number = _steps_of(optimizer) if is_first else None
+                self._line.tell("Stepped", time.monotonic(), number, os.getpid())
+            self._boundaries.pass_one()
         self._stepped.add(id(optimizer))
 
 

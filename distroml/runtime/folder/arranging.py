@@ -1,0 +1,136 @@
+"""Makes a working directory the shipped code with given entries over it. What is in the way is set aside."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Collection
+
+from distroml.runtime.folder.code import has_contents, place
+from distroml.runtime.folder.layout import Check
+from distroml.runtime.folder.ledger import Ledger
+from distroml.runtime.folder.scanning import Listing, Stamp, Stamps
+from distroml.runtime.folder.site import Site
+from distroml.runtime.folder.union import Entries, parents_of, without_clashes
+from distroml.trees import Entry, path_problem
+
+CODE_AGE_NS = 2 * 10**9
+"""Shipped files are this much older than all that scripts wrote: some take the newest file for their save."""
+
+
+class Arrangement:
+    """One attempt. It may be interrupted anywhere: the ledger then knows fewer files than are right, never more.
+
+    Args:
+        spared: paths that stay as they are on disk.
+        is_committed: whether the ledger's newest version is, so that its files need not be set aside here.
+    """
+
+    def __init__(
+        self,
+        site: Site,
+        ledger: Ledger,
+        entries: Entries,
+        *,
+        spared: Collection[str],
+        is_committed: bool,
+    ) -> None:
+        self._site, self._ledger, self._entries = site, ledger, entries
+        self._spared, self._is_committed = spared, is_committed
+        files = {path for path, entry in entries.items() if not entry.is_directory}
+        code = {path: one for path, one in site.code.items() if files.isdisjoint(parents_of(path))}
+        self._wanted = without_clashes(code | entries)
+        self.settled: Stamps = {}
+        self.set_aside: list[str] = []
+
+    def make(self, listing: Listing, check: Check) -> None:
+        """What is right already is not read.
+
+        Raises:
+            MissingBlob: it has to be fetched first.
+        """
+        touched = []
+        for path, stamp in listing.files.items():
+            if path in self._spared:
+                if was := self._ledger.settled.get(path):
+                    self.settled[path] = was
+            elif not path_problem(path) and self._clear(path, stamp):
+                touched.append(path)
+        self._remove_directories(listing, touched)
+        missing = [
+            entry
+            for path, entry in self._wanted.items()
+            if path not in self.settled and path not in self._spared and not self._is_there(entry)
+        ]
+        times = (one.modified_ns - CODE_AGE_NS for one in self._entries.values())
+        shipped_ns = min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
+        for entry in missing:
+            check()
+            self._place(entry, shipped_ns)
+        self._date_directories([*touched, *(entry.path for entry in missing)], shipped_ns)
+
+    def _clear(self, path: str, stamp: Stamp) -> bool:
+        """Take a file away unless it is the wanted one; whether it was."""
+        site, ledger, wanted = self._site, self._ledger, self._wanted.get(path)
+        shipped = site.code.get(path)
+        known = (ledger.entries.get(path) or shipped) if ledger.settled.get(path) == stamp else None
+        if known and known == wanted:
+            self.settled[path] = stamp
+            return False
+        is_elsewhere = known and (self._is_committed or known in (shipped, ledger.base.get(path)))
+        if is_elsewhere or (wanted and has_contents(site.run.files / path, wanted)):
+            (site.run.files / path).unlink()
+        else:
+            site.aside.move(path, ledger.generation)
+            self.set_aside.append(path)
+        return True
+
+    def _remove_directories(self, listing: Listing, touched: list[str]) -> None:
+        """Also empty ones: scripts resume from a checkpoint directory just because it exists."""
+        scanner, emptied = self._site.scanner, {one for path in touched for one in parents_of(path)}
+        needed = {"", *self._spared, *(one for path in self._wanted for one in parents_of(path))}
+        needed.update(path for path, entry in self._wanted.items() if entry.is_directory)
+        for path in reversed(listing.directories):
+            if path not in needed and (path in emptied or scanner.keeps(f"{path}/")):
+                with contextlib.suppress(OSError):  # it has files that are not kept
+                    (scanner.root / path).rmdir()
+
+    def _is_there(self, entry: Entry) -> bool:
+        """For directories, and shipped files that scans pass over."""
+        scanner, path = self._site.scanner, entry.path
+        if entry.is_directory:
+            return (scanner.root / path).is_dir()
+        stamp = scanner.stamp(path)
+        if stamp and stamp == self._ledger.settled.get(path) and path not in self._entries:
+            self.settled[path] = stamp
+        return path in self.settled
+
+    def _place(self, entry: Entry, shipped_ns: int) -> None:
+        site = self._site
+        place(entry, site.run.files, site.versions.holder_of(entry))
+        if not entry.modified_ns:
+            _date(site.run.files / entry.path, shipped_ns)
+        if not entry.is_directory and (stamp := site.scanner.stamp(entry.path)):
+            self.settled[entry.path] = stamp
+
+    def _date_directories(self, touched: list[str], shipped_ns: int) -> None:
+        """Last, since making a file changes the time of its directory. Those with spared files have theirs."""
+        root, spared = (
+            self._site.run.files,
+            {one for path in self._spared for one in parents_of(path)},
+        )
+        for path in (
+            {one for path in touched for one in parents_of(path)} - spared - self._entries.keys()
+        ):
+            if shipped_ns and not any(one.startswith(f"{path}/") for one in self._entries):
+                _date(root / path, shipped_ns)
+        for path, entry in self._entries.items():
+            if entry.is_directory and path not in spared and path not in self._spared:
+                _date(root / path, entry.modified_ns)
+
+
+def _date(path: os.PathLike[str], modified_ns: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if os.lstat(path).st_mtime_ns != modified_ns:
+            os.utime(path, ns=(time.time_ns(), modified_ns), follow_symlinks=False)

@@ -1,0 +1,64 @@
+"""Files that a restart has taken out of the working directory. They stay on the node until they are committed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from pathlib import Path
+
+from distroml.model import KeptFolder
+from distroml.runtime.folder.capturing import MAX_FILES
+from distroml.runtime.folder.holding import Held
+from distroml.runtime.folder.layout import RunDirectory, remove
+from distroml.runtime.folder.ledger import Ledger
+from distroml.runtime.folder.scanning import Scanner
+from distroml.runtime.folder.union import Entries, without_clashes
+from distroml.runtime.folder.versions import Versions
+from distroml.trees import encode, name_of, path_problem, tree_of
+
+
+class Aside:
+    """For the worker that holds the directory's lock."""
+
+    def __init__(self, run: RunDirectory, versions: Versions, node: str) -> None:
+        self._run, self._versions, self._node = run, versions, node
+
+    def move(self, path: str, generation: int) -> None:
+        """By a rename, which takes neither time nor room."""
+        target = self._run.set_aside / str(generation) / self._node / path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        (self._run.files / path).rename(target)
+
+    def copy(self, paths: Collection[str], ledger: Ledger) -> bool:
+        """Note files of the working directory as set aside, and leave them where they are; whether there was room for all."""
+        prefix = f"{ledger.generation}/{self._node}"
+        for path in paths:
+            self._add(f"{prefix}/{path}", self._run.files / path, ledger)
+        return all(f"{prefix}/{path}" in ledger.set_aside for path in paths)
+
+    def gather(self, ledger: Ledger) -> None:
+        """Note all that was moved. What there is no room for stays on the node."""
+        for path in (
+            Scanner(self._run.set_aside, ["*"]).scan().files.keys() - ledger.set_aside.keys()
+        ):
+            self._add(path, self._run.set_aside / path, ledger)
+
+    def drop_committed(self, ledger: Ledger, committed: KeptFolder) -> None:
+        entries = ledger.set_aside
+        if not entries or not committed.set_aside:
+            return
+        name = name_of(encode(tree_of(without_clashes(entries).values())))
+        if all(one.tree != name for one in committed.set_aside):
+            return
+        for path in without_clashes(entries):
+            with contextlib.suppress(NotADirectoryError, IsADirectoryError):
+                (self._run.set_aside / path).unlink(missing_ok=True)
+        if not Scanner(self._run.set_aside, ["*"]).scan().files:
+            remove(self._run.set_aside)
+        ledger.set_aside = Entries()
+
+    def _add(self, path: str, source: Path, ledger: Ledger) -> None:
+        if len(ledger.set_aside) < MAX_FILES and not path_problem(path):
+            with contextlib.suppress(OSError, UnicodeError), Held(source) as file:
+                ledger.set_aside[path] = self._versions.add(path, file, file.stamp)
+                ledger.revision += 1

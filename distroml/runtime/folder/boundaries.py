@@ -1,0 +1,140 @@
+"""The worker's side of step boundaries: what the processes that train say of them, and holding them at one.
+
+Each such process maps a small file (``script.inside.boundaries``), so a step costs it no system call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from distroml.runtime.script.inside import line
+
+ARRIVAL_S = 1.0
+"""How long a process waits at a boundary for the others of its node, and for the worker."""
+LOOK_S = 0.0005
+_FIELDS: Final = struct.Struct(f"{line.FIELD_COUNT}q")
+
+
+class Process(NamedTuple):
+    """What one process has said."""
+
+    pid: int
+    steps: int
+    """In this generation."""
+    passed_ns: int
+    """When it last passed a boundary while none of its threads was saving, by the clock of files."""
+    waits_at: int
+    """The step at which it is held; 0: it is not."""
+    saving: int
+    """Whether one of its other threads is in the middle of a save."""
+    declared: int
+    """How often it has called ``distroml.saved``."""
+    declared_ns: int
+    hold_at: int
+    """The step from which on it is to wait, for at most ``hold_ns``; 0: none."""
+    hold_ns: int
+    answered: int
+
+
+class Ranks(NamedTuple):
+    """What all processes of a node have said."""
+
+    processes: tuple[Process, ...] = ()
+
+    @property
+    def training(self) -> list[Process]:
+        return [one for one in self.processes if one.steps]
+
+    @property
+    def steps(self) -> int:
+        return min((one.steps for one in self.training), default=0)
+
+    @property
+    def passed_ns(self) -> int:
+        """What was changed before this time belongs to no save that is still under way."""
+        return min((one.passed_ns for one in self.training), default=0)
+
+    @property
+    def declared_ns(self) -> int:
+        return max((one.declared_ns for one in self.processes), default=0)
+
+    @property
+    def is_saving(self) -> bool:
+        return any(one.saving for one in self.processes)
+
+    @property
+    def are_held(self) -> bool:
+        return bool(self.training) and all(0 < one.hold_at <= one.waits_at for one in self.training)
+
+    @property
+    def declares(self) -> bool:
+        """Whether one waits in ``distroml.saved``."""
+        return any(one.declared > one.answered for one in self.processes)
+
+
+class Boundaries:
+    """For the worker that holds the directory's lock."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def read(self) -> Ranks:
+        found = []
+        for name in filter(str.isdigit, os.listdir(self._directory)):
+            with contextlib.suppress(OSError, struct.error):
+                fields = _FIELDS.unpack((self._directory / name).read_bytes())
+                found.append(Process(int(name), *fields))
+        return Ranks(tuple(found))
+
+    def ask(self, ranks: Ranks, stride: int = 1) -> None:
+        """Have all wait at their next boundary whose number is a multiple of ``stride``.
+
+        Ranks that exchange gradients must wait at the same one: one that has gone on would wait for the others.
+        """
+        most = max(one.steps for one in ranks.training)
+        for one in ranks.training:
+            after = most if most - ranks.steps <= 1 else one.steps
+            self._write(one, line.HOLD_AT, (after // stride + 1) * stride, int(ARRIVAL_S * 1e9))
+
+    def gather(self) -> Ranks:
+        """Once one is held, wait for the others."""
+        ends_s = time.monotonic() + ARRIVAL_S
+        while any(0 < one.hold_at <= one.waits_at for one in (ranks := self.read()).training):
+            if ranks.are_held or time.monotonic() >= ends_s:
+                break
+            if any(one.steps > one.hold_at > 0 for one in ranks.training):  # it heard too late
+                self.ask(ranks)
+            time.sleep(LOOK_S)
+        return ranks
+
+    def prolong(self, ranks: Ranks, by_s: float) -> None:
+        for one in ranks.training:
+            self._write(one, line.HOLD_NS, int((ARRIVAL_S + by_s) * 1e9))
+
+    def release(self, ranks: Ranks) -> None:
+        """Let all go on, also those that had declared a save when ``ranks`` was read."""
+        for one in ranks.processes:
+            if one.hold_at or one.declared > one.answered:
+                self._write(one, line.HOLD_AT, 0, 0, one.declared)
+
+    def forget(self, ended: Iterable[Process]) -> None:
+        for one in ended:
+            (self._directory / str(one.pid)).unlink(missing_ok=True)
+
+    def reset(self, survivors: Iterable[Process]) -> None:
+        """They count from the start of the generation that begins, as new processes do."""
+        for one in survivors:
+            self._write(one, 0, *[0] * line.FIELD_COUNT)
+
+    def _write(self, process: Process, field: int, *values: int) -> None:
+        path = self._directory / str(process.pid)
+        with contextlib.suppress(OSError), path.open("r+b", 0) as file:
+            # The last first: a process that sees the step to wait at must see how long to wait.
+            for at, value in reversed(list(enumerate(values, field))):
+                os.pwrite(file.fileno(), struct.pack("q", value), 8 * at)

@@ -1,0 +1,232 @@
+"""How a working directory differs from its newest version, and which of its files are being written."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from distroml import trees
+from distroml.runtime.folder.boundaries import Ranks
+from distroml.runtime.folder.formats import is_complete, is_lines
+from distroml.runtime.folder.holding import Held, file_time_ns
+from distroml.runtime.folder.ledger import Ledger
+from distroml.runtime.folder.notices import Notices
+from distroml.runtime.folder.saves import PATIENCE_S, QUIET_S, Written
+from distroml.runtime.folder.scanning import Listing, Scanner, Stamp, Stamps
+from distroml.runtime.folder.union import parents_of
+from distroml.runtime.folder.versions import Versions
+from distroml.runtime.folder.writers import Writers
+
+COMPARED_BYTES = 4096
+"""A file was appended to if it has this much of the beginning and of the end of its last version."""
+MARKER_BYTES = 64
+"""Scripts write so little at once."""
+
+
+@dataclass
+class Changes:
+    """As of one scan."""
+
+    listing: Listing
+    written: Stamps = field(default_factory=dict)
+    """Files and links that are new or rewritten."""
+    ongoing: Stamps = field(default_factory=dict)
+    """Files that were appended to, or stay open. They make no new moment."""
+    made: Stamps = field(default_factory=dict)
+    """Directories."""
+    deleted: dict[str, int] = field(default_factory=dict)
+    """Files and directories, with a time by which they were gone."""
+    open: set[str] = field(default_factory=set)
+    """Those of ``written`` that a process has not closed yet."""
+
+    def __bool__(self) -> bool:
+        return self.has_save or bool(self.ongoing)
+
+    @property
+    def has_save(self) -> bool:
+        return bool(self.written or self.made or self.deleted)
+
+    @property
+    def files(self) -> Stamps:
+        return self.written | self.ongoing
+
+    @property
+    def saved_ns(self) -> int:
+        """When the last of them was made that is not ongoing."""
+        stamps = (*self.written.values(), *self.made.values())
+        return max([0, *self.deleted.values(), *(stamp.changed_ns for stamp in stamps)])
+
+    @property
+    def changed_ns(self) -> int:
+        return max([self.saved_ns, *(stamp.changed_ns for stamp in self.ongoing.values())])
+
+    def save_since(self, at_ns: int) -> list[Written]:
+        made = [Written(f"{path}/") for path, one in self.made.items() if one.changed_ns >= at_ns]
+        return made + [
+            Written(path, one.modified_ns, one.size_bytes)
+            for path, one in self.written.items()
+            if one.changed_ns >= at_ns
+        ]
+
+
+class Finder:
+    """Notes in the ledger what it learns of open files.
+
+    Args:
+        pinned: files whose changes are never kept.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        scanner: Scanner,
+        versions: Versions,
+        pinned: Collection[str],
+        notices: Notices,
+    ) -> None:
+        self._ledger, self._scanner, self._versions = ledger, scanner, versions
+        self._pinned, self._notices = pinned, notices
+        self._early: set[str] = set()
+        """Open files that were seen before the first step."""
+
+    def find(self) -> Changes:
+        ledger, listing = self._ledger, self._scanner.scan()
+        changes = Changes(listing)
+        for path, stamp in listing.files.items():
+            if ledger.settled.get(path) == stamp or path in self._pinned or not self._fits(path):
+                continue
+            is_ongoing = self._stands(path, stamp) or self._was_appended_to(path, stamp)
+            (changes.ongoing if is_ongoing else changes.written)[path] = stamp
+        for path in listing.directories.keys() - ledger.directories:
+            if path and self._scanner.keeps(f"{path}/") and self._fits(path):
+                changes.made[path] = listing.directories[path]
+        for path in ledger.entries.keys() - listing.files.keys() - listing.directories.keys():
+            parent = next(one for one in (*parents_of(path), "") if one in listing.directories)
+            changes.deleted[path] = listing.directories[parent].changed_ns
+        ledger.closed = {
+            path: one for path, one in ledger.closed.items() if path in changes.written
+        }
+        ledger.opened = {
+            path: one for path, one in ledger.opened.items() if path in changes.written
+        }
+        return changes
+
+    def probe(self, changes: Changes, ranks: Ranks, writers: Writers) -> None:
+        """While the scripts run: find out which files are open, and which of those belong to no save."""
+        ledger, closed = self._ledger, {}
+        for path in list(ledger.standing):
+            if self._is_closed(path):
+                del ledger.standing[path]
+                ledger.in_place.discard(path)
+        for path, stamp in list(changes.written.items()):
+            if ledger.closed.get(path) == stamp:
+                ledger.opened.pop(path, None)
+                continue
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                with Held(self._scanner.root / path) as file:
+                    if file.freeze():
+                        closed[path] = file.stamp
+                    elif self._begins_to_stand(path, file, changes, ranks):
+                        changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
+                    else:
+                        changes.open.add(path)
+        # A process that is killed closes its files like one that is done with them.
+        if closed and writers.are_well():
+            ledger.closed |= closed
+            ledger.opened = {path: at for path, at in ledger.opened.items() if path not in closed}
+
+    def torn(self, changes: Changes, since_ns: int) -> list[str]:
+        """The files written since then that are cut short, or may have been closed by the death of their writer."""
+        ledger, found = self._ledger, []
+        for path, stamp in changes.written.items():
+            if stamp.is_link or stamp.changed_ns < since_ns:
+                continue
+            complete = self.is_complete(path)
+            is_new = path not in ledger.settled and path not in ledger.opened
+            is_marker = is_new and stamp.size_bytes <= MARKER_BYTES
+            if complete is False or not (complete or is_marker or ledger.closed.get(path) == stamp):
+                found.append(path)
+        return found
+
+    def is_abandoned(self, path: str) -> bool:
+        """Whether nobody has a file open, and it is cut short or was open when it was last seen."""
+        complete = self.is_complete(path)
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return file.freeze() and (complete is False or path in self._ledger.opened)
+        return False
+
+    def is_complete(self, path: str) -> bool | None:
+        """As far as its format tells."""
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
+        return None
+
+    def _fits(self, path: str) -> bool:
+        if problem := trees.path_problem(path):
+            self._notices.say("name", f"{path!r} is not kept: it {problem}")
+        return not problem
+
+    def _stands(self, path: str, stamp: Stamp) -> bool:
+        was = self._ledger.standing.get(path)
+        return was is not None and was.inode == stamp.inode
+
+    def _is_closed(self, path: str) -> bool:
+        """Whether a file that stood open is closed or replaced."""
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return not self._stands(path, file.stamp) or file.freeze()
+        return True
+
+    def _begins_to_stand(self, path: str, file: Held, changes: Changes, ranks: Ranks) -> bool:
+        ledger, holders = self._ledger, file.holders()
+        if path not in ledger.opened and not ranks.training:
+            self._early.add(path)
+        opened_ns = ledger.opened.setdefault(path, file.stamp.changed_ns)
+        others = (one for name, one in changes.written.items() if name != path)
+        outlasted_s = (max((one.changed_ns for one in others), default=0) - opened_ns) / 1e9
+        said = {one.pid for one in ranks.processes}
+        is_past_boundary = ranks.declares or (
+            not ranks.is_saving and (ranks.are_held or opened_ns < ranks.passed_ns)
+        )
+        is_old = (file_time_ns() - opened_ns) / 1e9 >= PATIENCE_S
+        stands = (
+            any(one.appends or one.maps for one in holders)
+            or outlasted_s >= QUIET_S
+            or (outlasted_s > 0 and is_lines(file.descriptor))
+            or (
+                is_past_boundary
+                and (ranks.declares or path in self._early or said & {one.pid for one in holders})
+                and is_complete(path, file.descriptor, file.stamp.size_bytes) is not False
+            )
+        )
+        if not (is_old or (stands and holders)):
+            return False
+        del ledger.opened[path]
+        self._early.discard(path)
+        is_in_place = any(one.reads and not one.appends for one in holders)
+        (ledger.in_place if is_in_place else ledger.logs).add(path)
+        return True
+
+    def _was_appended_to(self, path: str, stamp: Stamp) -> bool:
+        was, entry = self._ledger.settled.get(path), self._ledger.entries.get(path)
+        if not (was and entry and entry.blob and was.inode == stamp.inode):
+            return False
+        if not 0 < entry.size_bytes < stamp.size_bytes:
+            return False
+        length = min(COMPARED_BYTES, entry.size_bytes)
+        with (
+            contextlib.suppress(OSError),
+            self._versions.holder_of(entry).path(entry.blob).open("rb") as old,
+            Held(self._scanner.root / path) as new,
+        ):
+            for at in (0, entry.size_bytes - length):
+                if (part := os.pread(old.fileno(), length, at)) != os.pread(
+                    new.descriptor, length, at
+                ):
+                    return False
+            # A counter that goes from 10 to 100 was not appended to.
+            if part.endswith(b"\n") or length >= MARKER_BYTES:
+                self._ledger.logs.add(path)
+                return True
+        return False
