@@ -1,5 +1,5 @@
 """A directory as a package of code: what is ignored (``ignoring``), what is shipped
-(``selection``), and its hashes (``package``).
+(``selection``), and its hashes (``package``). ``git`` adds its commit and uncommitted changes.
 
 ``paths`` and ``editable`` make a job use those files, not the ones that its user goes on editing.
 

@@ -27,6 +27,14 @@ def is_credential(file: Path) -> bool:
     return text.startswith(KEY_HEADING) or _is_token(text)
 
 
+def may_be_credential(data: bytes) -> bool:
+    """As ``is_credential``, for contents that have no certificate beside them to tell."""
+    if len(data) > MAX_CREDENTIAL_BYTES:
+        return False
+    text = recoded(data).decode(errors="replace").strip()
+    return "PRIVATE KEY-----" in text or text.startswith(KEY_HEADING) or _is_token(text)
+
+
 def _is_token(text: str) -> bool:
     try:
         tokens.hash_of(text)

@@ -6,18 +6,17 @@ Paths are relative to the directory that is packed, with ``/`` between their par
 from __future__ import annotations
 
 import os
-import subprocess
 import unicodedata
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
+from distroml.client.code.git import program
 from distroml.errors import InvalidSpec
 from distroml.text.decoding import Unreadable, decode
 
 IGNORE_FILE: Final = ".distromlignore"
-GIT_TIMEOUT_S: Final = 60.0
 _LIST_IGNORED: Final = (
     "ls-files",
     "-z",
@@ -26,8 +25,6 @@ _LIST_IGNORED: Final = (
     "--exclude-standard",
     "--directory",
 )
-_REPOSITORY_VARIABLES: Final = frozenset({"GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"})
-"""Set in git's hooks, where they would make each directory the top of that repository."""
 
 Ignored = Callable[[str], bool]
 
@@ -54,6 +51,8 @@ class Patterns:
                     raise InvalidSpec(told, field="code") from None
         self._spec = GitIgnoreSpec(patterns)
         self._negated = [line[1:].rstrip(" /") for line in lines if line.startswith("!")]
+        self.names_git = any(line.strip().strip("/") == ".git" for line in lines)
+        """Whether a line is for ``.git`` itself; one such as ``*`` is not."""
 
     def ignores(self, path: str) -> bool | None:
         """Whether a path is ignored: False if a ``!`` line re-includes it, None if no line
@@ -84,26 +83,15 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
     Args:
         prefix: the directory's own path.
     """
-    environ = {
-        name: value for name, value in os.environ.items() if name not in _REPOSITORY_VARIABLES
-    }
     try:
-        listing = subprocess.run(
-            ["git", *_LIST_IGNORED],
-            cwd=directory,
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=GIT_TIMEOUT_S,
-            check=True,
-        ).stdout
-    except (OSError, subprocess.CalledProcessError):
-        return None
-    except subprocess.TimeoutExpired:
+        listing = program.run(directory, *_LIST_IGNORED)
+    except program.GitTooSlow:
         raise InvalidSpec(
-            f"git has not listed the files of {directory} within {GIT_TIMEOUT_S:g} s. Submit from a smaller directory.",
+            f"git has not listed the files of {directory} within {program.TIMEOUT_S:g} s. Submit from a smaller directory.",
             field="code",
         ) from None
+    except program.GitFailed:
+        return None
     names = os.fsdecode(listing).split("\0")
     if "./" in names:
         return None

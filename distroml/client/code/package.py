@@ -13,6 +13,7 @@ import msgspec
 from blake3 import blake3
 
 from distroml import trees
+from distroml.client.code.git.shipping import not_recorded, shipped_git
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.selection import Reason, Selection, select
 from distroml.client.sizes import files_and_size, size
@@ -33,6 +34,7 @@ class Package:
     left_out: Mapping[str, Reason] = field(default_factory=dict)
     generated: Mapping[str, bytes] = field(default_factory=dict)
     """Files of the tree that are not on the disk."""
+    git_notes: Sequence[str] = ()
 
     def adding(self, files: Mapping[str, bytes]) -> Package:
         """This package with further files, given by path and contents."""
@@ -87,8 +89,12 @@ class Package:
 
     def notes(self) -> list[str]:
         """Notes for the user on what is shipped and what is left out."""
-        count = sum(1 for entry in self.tree.entries if entry.blob)
-        lines = [f"Code: {files_and_size(count, self.tree.size_bytes)}, from {self.root}"]
+        sizes = [
+            entry.size_bytes
+            for entry in self.tree.entries
+            if entry.blob and ".git" not in entry.path.split("/")
+        ]
+        lines = [f"Code: {files_and_size(len(sizes), sum(sizes))}, from {self.root}"]
         for reason in Reason:
             paths = [path for path, why in self.left_out.items() if why is reason]
             # Directories near the top first: that is where data is, which a script may miss.
@@ -97,14 +103,17 @@ class Package:
                 lines.append(
                     f"Left out ({reason}): {_some([self._shown(path) for path in paths[:MAX_NAMED]], len(paths))}"
                 )
-        return lines
+        return [*lines, *self.git_notes]
 
     def _shown(self, left_out: str) -> str:
         return f"{left_out} (in part)" if self.has(left_out.rstrip("/")) else left_out
 
 
-def pack(directory: str | os.PathLike[str]) -> Package:
+def pack(directory: str | os.PathLike[str], *, with_git: bool = True) -> Package:
     """Select and hash the files of a directory that are shipped.
+
+    Args:
+        with_git: add a ``.git`` that has the commit and the uncommitted changes, if the directory is in a repository.
 
     Raises:
         InvalidSpec: it is not a directory, is over a limit, or has a file that cannot be read.
@@ -120,7 +129,20 @@ def pack(directory: str | os.PathLike[str]) -> Package:
         raise _unreadable(error) from None
     _check(root, found)
     files = [_hashed(root, entry) for entry in found.files]
-    return Package(root, trees.tree_of([*files, *found.others]), found.left_out)
+    package = Package(root, trees.tree_of([*files, *found.others]), found.left_out)
+    return _with_git(package, found) if with_git else package
+
+
+def _with_git(package: Package, found: Selection) -> Package:
+    if found.patterns and found.patterns.names_git:
+        git = not_recorded(f"{IGNORE_FILE} names .git")
+    else:
+        git = shipped_git(package.root, package.tree.entries, found.repositories, found.rules_out)
+    entries = (*package.tree.entries, *(Entry(path=path) for path in git.directories))
+    whole = replace(package, tree=Tree(entries=entries), git_notes=git.notes).adding(git.files)
+    if len(whole.tree.entries) > trees.MAX_ENTRIES or whole.tree.size_bytes > trees.MAX_CODE_BYTES:
+        return replace(package, git_notes=not_recorded("the code is at its limit").notes)
+    return whole
 
 
 def _check(root: Path, found: Selection) -> None:

@@ -42,7 +42,8 @@ def packed(
         raise InvalidSpec("code has no effect without a transform.", field="code")
     if code is None and transform is not None and _is_here(transform):
         code = "."
-    package = None if code is None else _without(pack(code), to)
+    # The code's name identifies the preparation, which a commit of the same files does not change.
+    package = None if code is None else _without(pack(code, with_git=False), to)
     notes = package.notes() if package else []
     if tokenizer is None:
         return Cargo(package, notes=notes)

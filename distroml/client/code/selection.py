@@ -72,6 +72,23 @@ class Selection(NamedTuple):
     """Links and empty directories."""
     left_out: dict[str, Reason]
     """By path; that of a directory ends in ``/`` and stands for all in it."""
+    repositories: list[str]
+    """The directories below the top that have a ``.git`` and something that is shipped."""
+    patterns: Patterns | None
+    """Those of the ``.distromlignore``."""
+
+    def rules_out(self, path: str) -> bool:
+        """Whether a file that does not exist would be left out, by its path alone and apart from git's rules."""
+        names = path.split("/")
+        if not (_ENVIRONMENTS | _CACHES).isdisjoint(names):
+            return True
+        above = ["/".join(names[:count]) + "/" for count in range(len(names) - 1, 0, -1)]
+        for one in (path, *above):
+            if self.patterns and (verdict := self.patterns.ignores(one)) is not None:
+                return verdict
+            if one in self.left_out:
+                return True
+        return False
 
     @property
     def entry_count(self) -> int:
@@ -102,11 +119,11 @@ def select(root: Path, max_entries: int) -> Selection:
 
 class _Walk:
     def __init__(self, root: Path, max_entries: int) -> None:
-        self.found = Selection([], [], {})
         self._root = root
         self._max_entries = max_entries
         own = root / IGNORE_FILE
         self._patterns = Patterns(own) if own.exists() else None
+        self.found = Selection([], [], {}, [], self._patterns)
         logins = CredentialsFile.of_user().path  # notebooks often run in the home directory
         self._logins = logins.stat() if os.path.exists(logins) else None
 
@@ -125,6 +142,8 @@ class _Walk:
             if self.found.entry_count > self._max_entries:
                 return
             self._child(children[name], prefix + name, scope)
+        if prefix and ".git" in children and self.found.entry_count > before:
+            self.found.repositories.append(prefix.rstrip("/"))
         if prefix and not scope.excluded and self.found.entry_count == before:
             self.found.others.append(Entry(path=prefix.rstrip("/")))  # a script may write there
 

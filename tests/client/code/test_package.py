@@ -40,7 +40,7 @@ def git(directory: Path, *words: str) -> None:
 
 
 def shipped(directory: Path) -> set[str]:
-    tree = trees.check_code(trees.check(pack(directory).tree))
+    tree = trees.check_code(trees.check(pack(directory, with_git=False).tree))
     return {entry.path for entry in tree.entries if not entry.path.endswith("ignore")}
 
 
@@ -57,7 +57,9 @@ def test_what_git_ignores_stays_and_is_told(root: Path) -> None:
         texts=rules,
     )
     assert shipped(root) == {"my trâin.py", "src/data/y.py", "src/wanted.log"}
-    assert pack(root).notes()[1:] == ["Left out (ignored by git): data/, é.log, src/b.log"]
+    assert pack(root, with_git=False).notes()[1:] == [
+        "Left out (ignored by git): data/, é.log, src/b.log"
+    ]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

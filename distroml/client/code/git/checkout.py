@@ -1,0 +1,164 @@
+"""What git says about a directory of the user's repository. Paths are relative to that directory.
+
+All functions raise ``GitFailed``.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from distroml.client.code.git.formats import IndexEntry, Object, oid_of
+from distroml.client.code.git.program import GitFailed, run
+
+_SETTINGS: Final = r"^(core\.(autocrlf|eol|filemode)|remote\..*\.url)$"
+
+
+@dataclass(frozen=True)
+class Commit:
+    oid: str = ""
+    """Empty before the first commit."""
+    short: str = ""
+    files: Mapping[str, IndexEntry] = field(default_factory=dict)
+    tags: Mapping[str, str] = field(default_factory=dict)
+    """The refs of those that point at it, with their ids."""
+    objects: Mapping[str, Object] = field(default_factory=dict)
+    """Itself, its tags, and the trees of the directory."""
+    replaced: Mapping[str, str] = field(default_factory=dict)
+    """For a subdirectory, the id of the top tree and that of the directory's own."""
+
+
+@dataclass(frozen=True)
+class Checkout:
+    prefix: str
+    """The directory's path in the repository, with ``/`` after it; empty at the top."""
+    algorithm: str
+    branch: str
+    """Its ref; empty if HEAD is detached."""
+    commit: Commit
+    index: Sequence[IndexEntry]
+    status: Mapping[str, str]
+    """The two letters of ``git status --short`` for each tracked file that has changed."""
+    settings: Mapping[str, str]
+    """Those that decide what counts as a change, and the URLs of remotes with all that they contain."""
+
+
+def read(directory: Path) -> Checkout:
+    found = _text(directory, "rev-parse", "--show-object-format", "--show-prefix")
+    algorithm, _, prefix = found.partition("\n")
+    algorithm = "sha256" if algorithm == "sha256" else "sha1"  # an old git repeats the option
+    oid = _text(directory, "rev-parse", "--quiet", "--verify", "HEAD")
+    status = ("status", "--porcelain", "-z", "--no-renames", "-uno", "--ignore-submodules=dirty")
+    listed = run(directory, "config", "-z", "--get-regexp", _SETTINGS, may_find_nothing=True)
+    settings = (record.partition("\n") for record in _records(listed))
+    return Checkout(
+        prefix=prefix,
+        algorithm=algorithm,
+        branch=_text(directory, "symbolic-ref", "--quiet", "HEAD"),
+        commit=_commit(directory, oid, prefix, algorithm) if oid else Commit(),
+        index=[
+            IndexEntry(path, int(mode, 8), blob, int(stage))
+            for (mode, blob, stage), path in _rows(run(directory, "ls-files", "-z", "--stage"))
+        ],
+        status={
+            record[3:].removeprefix(prefix): record[:2]
+            for record in _records(run(directory, *status, "--", "."))
+        },
+        settings={name: value if has_value else "true" for name, has_value, value in settings},
+    )
+
+
+def _commit(directory: Path, oid: str, prefix: str, algorithm: str) -> Commit:
+    named = _text(directory, "rev-parse", f"{oid}^{{tree}}", "--short", oid)
+    top, _, short = named.partition("\n")
+    tree = _text(directory, "rev-parse", "--quiet", "--verify", f"{oid}:{prefix}")
+    listing = run(directory, "ls-tree", "-z", "-r", "-t", "--full-tree", tree) if tree else b""
+    files, trees = {}, [tree] if tree else []
+    for (mode, kind, one), path in _rows(listing):
+        if kind == "tree":
+            trees.append(one)
+        else:
+            files[path] = IndexEntry(path, int(mode, 8), one)
+    pointing = ("for-each-ref", "--format=%(refname) %(objectname) %(*objecttype)", "refs/tags")
+    lines = _text(directory, *pointing, f"--points-at={oid}").split("\n")
+    rows = (line.split(" ") for line in lines if line)
+    tags = {ref: one for ref, one, target in rows if target != "tag"}
+    objects = read_objects(directory, {oid, *tags.values(), *trees})
+    if not tree:  # nothing of the directory is committed
+        tree = oid_of(Object("tree", b""), algorithm)
+        objects[tree] = Object("tree", b"")
+    return Commit(oid, short, files, tags, objects, {} if tree == top else {top: tree})
+
+
+def sizes_of(directory: Path, oids: Collection[str]) -> dict[str, int]:
+    """Of those objects that the repository has; a partial clone lacks some."""
+    if not oids:
+        return {}
+    try:
+        listing = run(directory, "cat-file", "--batch-check", given=_lines(oids))
+    except GitFailed:  # some versions give up at the first object that they may not fetch
+        return {}
+    rows = (line.split() for line in listing.decode().splitlines())
+    return {row[0]: int(row[2]) for row in rows if row[1] != "missing"}
+
+
+def read_objects(directory: Path, oids: Collection[str]) -> dict[str, Object]:
+    if not oids:
+        return {}
+    output, objects = io.BytesIO(run(directory, "cat-file", "--batch", given=_lines(oids))), {}
+    for oid in oids:
+        _, kind, *size = output.readline().decode().split()
+        if not size:
+            raise GitFailed(f"the repository of {directory} lacks the object {oid}")
+        objects[oid] = Object(kind, output.read(int(size[0]) + 1)[:-1])
+    return objects
+
+
+def matching_ignore_rules(directory: Path, paths: Collection[str]) -> set[str]:
+    """Those of these paths that git would ignore if they were not tracked."""
+    if not paths:
+        return set()
+    given = b"".join(os.fsencode(f"./{path}\0") for path in paths)
+    words = ("check-ignore", "-z", "--stdin", "--no-index")
+    found = run(directory, *words, given=given, may_find_nothing=True)
+    return {path.removeprefix("./") for path in _records(found)}
+
+
+def outer_ignore_rules(directory: Path, prefix: str) -> Iterator[tuple[str, str]]:
+    """The lines of the ignore files that apply to the directory and are not in it, the weakest first. With each, the
+    directory's path as that line would name it."""
+    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    personal = _text(directory, "config", "--path", "core.excludesFile") or f"{home}/git/ignore"
+    parts = prefix.split("/")[:-1]
+    files = [
+        (directory.joinpath(*[".."] * len(parts), personal), prefix),
+        (directory / _text(directory, "rev-parse", "--git-path", "info/exclude"), prefix),
+    ]
+    for at in range(len(parts)):
+        above = directory.joinpath(*[".."] * (len(parts) - at))
+        files.append((above / ".gitignore", "/".join([*parts[at:], ""])))
+    for file, below in files:
+        if os.path.isfile(file) and os.access(file, os.R_OK):
+            yield from ((os.fsdecode(line), below) for line in file.read_bytes().splitlines())
+
+
+def _text(directory: Path, *words: str) -> str:
+    return os.fsdecode(run(directory, *words, may_find_nothing=True)).removesuffix("\n")
+
+
+def _records(output: bytes) -> list[str]:
+    return os.fsdecode(output).split("\0")[:-1]
+
+
+def _rows(output: bytes) -> Iterator[tuple[list[str], str]]:
+    for record in _records(output):
+        fields, _, path = record.partition("\t")
+        yield fields.split(), path
+
+
+def _lines(oids: Iterable[str]) -> bytes:
+    return "".join(f"{oid}\n" for oid in oids).encode()

@@ -1,0 +1,247 @@
+"""Makes the ``.git`` of shipped code: one commit, an index, and what ``git diff`` needs for the files that have changed."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from distroml import trees
+from distroml.client.code.credentials import may_be_credential
+from distroml.client.code.git import changes, checkout, formats
+from distroml.client.code.git.checkout import Checkout
+from distroml.client.code.git.formats import Object
+from distroml.client.code.git.program import GitFailed
+from distroml.client.code.ignoring import asked_of_git
+from distroml.trees import Entry
+
+RECORD: Final = ".git/SUBMITTED"
+"""The commit and the changed files as text, for nodes without git."""
+MAX_BLOB_BYTES: Final = 4 * 1024**2
+MAX_BLOBS_BYTES: Final = 32 * 1024**2
+"""Limits for the earlier versions of changed files: of one, and of all in a repository."""
+_OWN_FILES: Final = ("__pycache__/", "/.distroml/")
+"""What Python and DistroML put into every working directory."""
+
+
+@dataclass
+class Shipped:
+    """Paths are those of the code."""
+
+    files: dict[str, bytes] = field(default_factory=dict)
+    directories: list[str] = field(default_factory=list)
+    """Empty ones, without which git sees no repository."""
+    notes: list[str] = field(default_factory=list)
+
+
+def not_recorded(why: str) -> Shipped:
+    return Shipped(notes=[f"Git: the job will not know its commit, because {why}."])
+
+
+def shipped_git(
+    root: Path,
+    entries: Sequence[Entry],
+    nested: Collection[str],
+    is_ruled_out: Callable[[str], bool],
+) -> Shipped:
+    """What to add to the code. Where git fails, that is only a note: the job may never ask.
+
+    Args:
+        entries: the code.
+        nested: its directories that are repositories themselves.
+        is_ruled_out: whether a file would be left out if it existed, for another reason than git's rules.
+    """
+    if not any(os.path.exists(one / ".git") for one in (root, *root.parents)):
+        return Shipped()
+    maker = _Maker(root, entries, is_ruled_out)
+    try:
+        # Inner ones first: git refuses a submodule whose repository is not there.
+        for number, path in enumerate(sorted(nested, reverse=True)):
+            maker.add_nested(path, f".git/modules/{number}")
+        maker.add_top()
+    except GitFailed as error:
+        return not_recorded(str(error))
+    return maker.shipped
+
+
+class _Maker:
+    def __init__(
+        self, root: Path, entries: Sequence[Entry], is_ruled_out: Callable[[str], bool]
+    ) -> None:
+        self.shipped = Shipped()
+        self._root = root
+        self._is_ruled_out = is_ruled_out
+        self._files = [entry.path for entry in entries if entry.blob or entry.link]
+        self._paths = {entry.path for entry in entries}
+        directories = {path.rpartition("/")[0] for path in self._paths}
+        self._paths |= {one for path in directories for one in (path, *changes.parents(path))}
+        self._nested: set[str] = set()
+        self._changed: dict[str, str] = {}
+        self._changed_left_out: set[str] = set()
+
+    def add_nested(self, path: str, git_dir: str) -> None:
+        try:
+            found = checkout.read(self._root / path)
+            if found.prefix:  # its .git is no repository, and git has gone on upwards
+                return
+            self._add(found, f"{path}/", git_dir)
+        except GitFailed as error:
+            self.shipped.notes.append(
+                f"Git: the commit of {path} is not recorded, because {error}."
+            )
+            return
+        self._nested.add(path)
+        pointer = f"gitdir: {posixpath.relpath(git_dir, path)}\n"
+        self.shipped.files[f"{path}/.git"] = os.fsencode(pointer)
+
+    def add_top(self) -> None:
+        found = checkout.read(self._root)
+        self._add(found, "", ".git")
+        self.shipped.files[RECORD] = _record(found, self._changed)
+        self.shipped.notes.insert(0, _note(found, len(self._changed), len(self._changed_left_out)))
+
+    def _add(self, found: Checkout, base: str, git_dir: str) -> None:
+        directory = self._root / base
+        left_out = self._left_out(found, base)
+        submodules = {one.removeprefix(base) for one in self._nested if one.startswith(base)}
+        tracked = changes.tracked(found, left_out, submodules)
+        own = [path.removeprefix(base) for path in self._files if path.startswith(base)]
+        new, rules = _new_files_and_rules(directory, found, own)
+        objects, replaced = _blobs(directory, tracked, found.algorithm)
+        files = _repository(found, tracked, objects, replaced, rules)
+        self.shipped.files |= {f"{git_dir}/{name}": data for name, data in files.items()}
+        self.shipped.directories.append(f"{git_dir}/refs/tags")
+        changed = dict.fromkeys(new, "??") | dict(found.status)
+        self._changed |= {base + path: changed[path] for path in changed.keys() - left_out}
+        self._changed_left_out |= {base + path for path in changed.keys() & left_out}
+
+    def _left_out(self, found: Checkout, base: str) -> set[str]:
+        """The tracked paths that are not shipped, but for deleted files that would have been."""
+        directory = self._root / base
+        known = {*found.commit.files, *(entry.path for entry in found.index)}
+        absent = {path for path in known if base + path not in self._paths}
+        deleted = {
+            path
+            for path in absent & found.status.keys()
+            if not os.path.lexists(directory / path) and not self._is_ruled_out(base + path)
+        }
+        # Git answers nothing about what is beyond a link.
+        plain = [
+            path
+            for path in deleted
+            if not any(os.path.islink(directory / one) for one in changes.parents(path))
+        ]
+        return (absent - deleted) | checkout.matching_ignore_rules(directory, plain)
+
+
+def _new_files_and_rules(
+    directory: Path, found: Checkout, files: Collection[str]
+) -> tuple[list[str], list[str]]:
+    """The untracked files that git does not ignore, and the lines that make it ignore the same in the job."""
+    new, links = changes.untracked(found, files)
+    rules = [*_OWN_FILES, *(formats.pattern_for(link) for link in sorted(links))]
+    is_ignored = asked_of_git(directory, "") if new else lambda _: False
+    if is_ignored is None:  # git ignores the whole directory; the job is not to look committed
+        return new, rules
+    outer = checkout.outer_ignore_rules(directory, found.prefix)
+    rules += filter(None, (changes.rule_below(line, below) for line, below in outer))
+    ignored = {path for path in new if any(map(is_ignored, (path, *changes.parents(path))))}
+    return [path for path in new if path not in ignored], rules
+
+
+def _blobs(
+    directory: Path, tracked: changes.Tracked, algorithm: str
+) -> tuple[dict[str, Object], dict[str, str]]:
+    """The objects for ``tracked.blobs``, and the ids of those that stand in for one that cannot go along."""
+    sizes = checkout.sizes_of(directory, tracked.blobs - tracked.withheld)
+    chosen = changes.within_budget(sizes, MAX_BLOB_BYTES, MAX_BLOBS_BYTES)
+    read = checkout.read_objects(directory, chosen)
+    objects = {oid: one for oid, one in read.items() if not may_be_credential(one.data)}
+    empty = Object("blob", b"")
+    objects[formats.oid_of(empty, algorithm)] = empty
+    replaced = {}
+    for oid in tracked.blobs - objects.keys():
+        # With a zero byte, git says that the files differ and shows no lines.
+        substitute = Object("blob", f"\0The contents of {oid} were not submitted.\n".encode())
+        replaced[oid] = formats.oid_of(substitute, algorithm)
+        objects[replaced[oid]] = substitute
+    return objects, replaced
+
+
+def _repository(
+    found: Checkout,
+    tracked: changes.Tracked,
+    blobs: Mapping[str, Object],
+    replaced: Mapping[str, str],
+    rules: Sequence[str],
+) -> dict[str, bytes]:
+    commit = found.commit
+    refs = {f"refs/replace/{old}": new for old, new in {**commit.replaced, **replaced}.items()}
+    refs |= commit.tags
+    texts = {
+        "HEAD": [f"ref: {found.branch}" if found.branch else commit.oid],
+        "info/exclude": list(rules),
+    }
+    if commit.oid:
+        texts["shallow"] = [commit.oid]
+    if commit.oid and found.branch:
+        refs[found.branch] = commit.oid
+        if not trees.path_problem(found.branch):  # scripts that do without git read this file
+            texts[found.branch] = [commit.oid]
+    texts["packed-refs"] = [f"{oid} {ref}" for ref, oid in sorted(refs.items())]
+    pack = formats.pack({**commit.objects, **blobs}, found.algorithm)
+    return {
+        **{name: _file_of(lines) for name, lines in texts.items()},
+        **{f"objects/pack/{name}": data for name, data in pack.items()},
+        "index": formats.index(tracked.index, found.algorithm),
+        "config": formats.config(_settings(found)),
+    }
+
+
+def _settings(found: Checkout) -> dict[str, str]:
+    is_sha1 = found.algorithm == "sha1"
+    settings = {
+        "core.repositoryformatversion": "0" if is_sha1 else "1",
+        "core.bare": "false",
+        "gc.auto": "0",
+        "submodule.active": ".",
+    }
+    if not is_sha1:
+        settings["extensions.objectformat"] = found.algorithm
+    if found.commit.short:  # git chooses the length by the number of objects
+        settings["core.abbrev"] = str(len(found.commit.short))
+    for name, value in found.settings.items():
+        if not name.startswith("remote."):
+            settings[name] = value
+        elif ":" not in name and (url := changes.without_credentials(value)):  # a name may be a URL
+            settings[name] = url
+    return settings
+
+
+def _record(found: Checkout, changed: Mapping[str, str]) -> bytes:
+    facts = {
+        "commit": found.commit.oid,
+        "branch": found.branch.removeprefix("refs/heads/"),
+        "directory": found.prefix,
+    }
+    lines = [f"{name} {value}" for name, value in facts.items() if value]
+    return _file_of(lines + [f"{changed[path]} {path}" for path in sorted(changed)])
+
+
+def _note(found: Checkout, changed: int, left_out: int) -> str:
+    branch = found.branch.removeprefix("refs/heads/")
+    commit = f"commit {found.commit.short}" if found.commit.oid else "no commit yet"
+    note = f"Git: {commit}{f' on {branch}' if branch else ''}, "
+    note += f"{changed:,} changed file{'s' * (changed > 1)}" if changed else "no changes"
+    if found.prefix:
+        note += f" in {found.prefix}"
+    if left_out:
+        note += f" (not counting {left_out:,} left out)"
+    return os.fsencode(note).decode(errors="replace")
+
+
+def _file_of(lines: Sequence[str]) -> bytes:
+    return os.fsencode("".join(f"{line}\n" for line in lines))
