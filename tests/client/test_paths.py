@@ -74,6 +74,23 @@ def test_so_does_one_by_the_finder_of_setuptools(project, python, tmp_path):
     assert rate_of(submitted(python=python), tmp_path / "node") == b"0.1"
 
 
+@pytest.mark.parametrize("kind", ["single module", "flit --symlink", "setuptools, strict"])
+def test_and_so_do_the_rarer_kinds(project, python, kind):
+    (packages,) = python.parents[1].glob("lib/python*/site-packages")
+    if kind == "single module":
+        (project / "src/one.py").touch()
+        install(python, "__editable___one_finder.py", f"MAPPING = {{'one': '{project}/src/one'}}")
+    elif kind == "flit --symlink":
+        (packages / "lab").symlink_to(project / "src/lab")
+    else:
+        links = project / "build/__editable__.lab-1-py3-none-any"
+        (links / "lab").mkdir(parents=True)
+        (links / "lab/__init__.py").symlink_to(project / "src/lab/__init__.py")
+        (project / ".gitignore").write_text("build/")
+        install(python, "__editable__.lab-1.pth", str(links))
+    assert submitted(python=python).document.get("env") == {"PYTHONPATH": "src"}
+
+
 def test_the_users_own_path_comes_first(project, python):
     install(
         python, "_editable_impl_lab.py", f"F.map_module('lab', '{project}/src/lab/__init__.py')"

@@ -23,6 +23,8 @@ _MAPPING: Final = re.compile(r"^MAPPING\b[^=]*= *(\{.*\})$", re.MULTILINE)
 _MAP_MODULE: Final = re.compile(r"^F\.map_module(\(.*\))$", re.MULTILINE)
 """In that of the package ``editables``, which hatch and PDM use."""
 _MODULE_SUFFIXES: Final = (".py", ".so", ".pyd")
+MAX_NAMESPACE_DEPTH: Final = 2
+"""How many directories without ``__init__.py`` may be above a module that is installed as a link."""
 
 
 def site_directories(interpreter: str | None) -> list[Path]:
@@ -55,14 +57,43 @@ def _installed(directory: Path) -> Iterator[tuple[str, Path]]:
     for file in sorted(directory.glob("*.pth")):
         for line in _text_of(file).splitlines():
             if line.strip() and not line.startswith(("#", "import ", "import\t")):
-                yield "", directory / line.rstrip()
+                added = directory / line.rstrip()
+                if added.name.startswith("__editable__."):  # setuptools' strict mode
+                    yield from _linked(added)
+                else:
+                    yield "", added
     for file in sorted(directory.glob("_*editable*.py")):
         text, mapped = _text_of(file), dict[str, str]()
         with contextlib.suppress(ValueError, SyntaxError, TypeError):
             for found in _MAPPING.findall(text):
                 mapped |= ast.literal_eval(found)
             mapped |= dict(map(ast.literal_eval, _MAP_MODULE.findall(text)))
-        yield from ((name, Path(target)) for name, target in mapped.items())
+        for name, target in mapped.items():
+            # setuptools names a single module without its suffix.
+            is_single = not os.path.isdir(target) and os.path.isfile(f"{target}.py")
+            yield name, Path(f"{target}.py" if is_single else target)
+    yield from _linked(directory)  # flit install --symlink
+
+
+def _linked(directory: Path, above: tuple[str, ...] = ()) -> Iterator[tuple[str, Path]]:
+    """The modules and packages of a directory that are links, or whose ``__init__.py`` is one, and where they lead."""
+    try:
+        with os.scandir(directory) as listing:
+            children = sorted(listing, key=lambda child: child.name)
+    except OSError:
+        return
+    for child in children:
+        names = (*above, child.name.removesuffix(".py"))
+        if not names[-1].isidentifier():
+            continue
+        init = os.path.join(child, "__init__.py")
+        if child.is_symlink():
+            if child.name.endswith(".py") or os.path.isdir(child):
+                yield ".".join(names), Path(os.path.realpath(child))
+        elif os.path.islink(init):
+            yield ".".join(names), Path(os.path.realpath(init)).parent
+        elif child.is_dir() and len(above) < MAX_NAMESPACE_DEPTH and not os.path.exists(init):
+            yield from _linked(Path(child), names)
 
 
 def _text_of(file: Path) -> str:
