@@ -64,6 +64,10 @@ SITUATIONS = {
         f"mkdir ../out; echo >../out/a; ln -s ../out dir; ln -s ../out/a file; ln -s $PWD/notes in; {COMMIT}",
         "no changes",
     ),
+    "link to a repository": (
+        f"git init -q ../out; (cd ../out; echo >a; {COMMIT}); ln -s ../out dir; {COMMIT}",
+        "no changes",
+    ),
     "ignored and brought back": (
         f"echo '*.log' >.git/info/exclude; echo '!a.log' >.distromlignore; {COMMIT}; echo >a.log",
         "no changes",

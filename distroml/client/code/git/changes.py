@@ -38,7 +38,8 @@ def tracked(checkout: Checkout, left_out: Set[str], submodules: Set[str]) -> Tra
     for entry in checkout.index:
         if entry.path not in left_out:
             letters = status.get(entry.path, "  ")
-            is_as_staged = letters[1] == " " and entry.path not in submodules
+            is_repository = entry.mode == SUBMODULE and entry.path in submodules
+            is_as_staged = letters[1] == " " and not is_repository
             index.append(IndexEntry(*entry[:4], is_as_staged, intent_to_add=letters == " A"))
     blobs, private = set(), set()
     for entry in (*committed.values(), *checkout.index):
