@@ -84,6 +84,21 @@ def test_a_command_is_followed_to_its_end_and_its_files_are_fetched(
     assert Path("out/last").read_text() == Path("new/last").read_text() == "0.5"
 
 
+@pytest.mark.slow
+def test_commit_and_changes_of_a_job_are_found_later(capsys: pytest.CaptureFixture[str]) -> None:
+    git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    for words in ("init -q", "add .", "commit -qm first"):
+        subprocess.run([*git, *words.split()], check=True)
+    commit = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+    Path("waits.py").write_text("edited\n")
+    with Client() as client:
+        code = client.upload_code(".")
+    assert (
+        run(["submit", "--code", code, "--", "sh", "-c", "git rev-parse HEAD; git diff HEAD"]) == 0
+    )
+    assert {f"[0] {commit}", "[0] +edited"} <= set(capsys.readouterr().out.splitlines())
+
+
 def test_a_command_that_fails_exits_with_1_and_says_why(capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of("submit --max-restarts 0 -- python -c 1/0") == 1
     assert "ZeroDivisionError" in capsys.readouterr().err.splitlines()[-1]

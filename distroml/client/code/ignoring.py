@@ -12,7 +12,6 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from distroml.client.code.git import program
 from distroml.errors import InvalidSpec
 from distroml.text.decoding import Unreadable, decode
 
@@ -83,6 +82,9 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
     Args:
         prefix: the directory's own path.
     """
+    # Imported here since most commands pack nothing.
+    from distroml.client.code.git import program
+
     try:
         listing = program.run(directory, *_LIST_IGNORED)
     except program.GitTooSlow:

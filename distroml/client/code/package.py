@@ -13,7 +13,6 @@ import msgspec
 from blake3 import blake3
 
 from distroml import trees
-from distroml.client.code.git.shipping import not_recorded, shipped_git
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.selection import Reason, Selection, select
 from distroml.client.sizes import files_and_size, size
@@ -134,6 +133,9 @@ def pack(directory: str | os.PathLike[str], *, with_git: bool = True) -> Package
 
 
 def _with_git(package: Package, found: Selection) -> Package:
+    # Imported here since most commands pack nothing.
+    from distroml.client.code.git.shipping import not_recorded, shipped_git
+
     if found.patterns and found.patterns.names_git:
         git = not_recorded(f"{IGNORE_FILE} names .git")
     else:

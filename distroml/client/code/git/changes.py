@@ -17,7 +17,7 @@ from distroml.client.code.git.formats import LINK, SUBMODULE, IndexEntry
 
 
 class Tracked(NamedTuple):
-    index: list[IndexEntry]
+    entries: list[IndexEntry]
     blobs: set[str]
     """The committed and staged versions of changed files, which ``git diff`` reads."""
     withheld: set[str]

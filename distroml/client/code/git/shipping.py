@@ -196,7 +196,7 @@ def _repository(
     return {
         **{name: _file_of(lines) for name, lines in texts.items()},
         **{f"objects/pack/{name}": data for name, data in pack.items()},
-        "index": formats.index(tracked.index, found.algorithm),
+        "index": formats.index(tracked.entries, found.algorithm),
         "config": formats.config(_settings(found)),
     }
 
