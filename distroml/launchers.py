@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from distroml.errors import InvalidSpec
 from distroml.misspelt import meant
+from distroml.spec_scripts import is_filled_in
 
 LOCAL_RANK: Final = "${local_rank}"
 """In an argument of a script each worker puts its local rank in place of this, as under torchrun."""
@@ -53,6 +54,8 @@ _MEETING: Final = "the cluster places the ranks and brings them together"
 _STARTING: Final = "the nodes start, watch and end the ranks"
 _OUTPUT: Final = "the output of each rank is kept; see 'distroml logs --rank'"
 _DEVICES: Final = "choose GPUs with --env CUDA_VISIBLE_DEVICES=..., and their number with --workers"
+_HOSTFILE: Final = frozenset({"-H", "--hostfile"})
+"""With one, DeepSpeed's default is all of its hosts. Every other default of a launcher is one machine."""
 _BINDING: Final = "bind the node's process instead, with numactl or taskset"
 
 _COMMON: Final = _options(
@@ -70,7 +73,8 @@ _COMMON: Final = _options(
 _TORCHRUN: Final = _COMMON | _options(
     ("--nnodes=", _Effect.SETTING, "nodes"),
     ("--nproc-per-node=", _Effect.SETTING, "per_node"),
-    ("--standalone --rdzv-endpoint= --rdzv-id= --local-addr=", _Effect.NEEDLESS, _MEETING),
+    ("--standalone", _Effect.SETTING, "standalone"),
+    ("--rdzv-endpoint= --rdzv-id= --local-addr=", _Effect.NEEDLESS, _MEETING),
     (
         "--start-method= --run-path --signals-to-handle= --shutdown-timeout=",
         _Effect.NEEDLESS,
@@ -210,6 +214,7 @@ def without_launcher(document: Mapping[str, Any]) -> tuple[dict[str, Any], list[
         for name, value in _values(launcher, given, _Effect.VARIABLE).items():
             _set(changed, f"env.{name}", value)
         notes += _set_workers(changed, launcher, settings)
+        _set_one_node(changed, launcher, settings, has_hosts=not _HOSTFILE.isdisjoint(given))
         if "max_restarts" in settings:
             _set(changed, "max_restarts", _count(settings["max_restarts"], "restarts"))
         words = _command(launcher, settings, interpreter, words)
@@ -327,6 +332,32 @@ def _set_workers(
             "--workers or resources.workers."
         )
     return [f"There are {workers} ranks, whatever {launcher.name} would find on this machine."]
+
+
+def _set_one_node(
+    document: dict[str, Any], launcher: _Launcher, settings: Mapping[str, str], *, has_hosts: bool
+) -> None:
+    """Keep the ranks of a command for one machine together: they may tell themselves apart by LOCAL_RANK, or share a disk.
+
+    Fields count more than a launcher's default, but may not contradict its options.
+    """
+    resources = dict(document.get("resources", {}))
+    nodes, filled_in = resources.get("nodes", 1), is_filled_in(resources)
+    is_said = "standalone" in settings or (
+        "nodes" in settings and _count(settings["nodes"].rpartition(":")[2], "nodes") == 1
+    )
+    if nodes != 1 or (resources.get("one_node") is False and not filled_in):
+        if not is_said:
+            return
+        field, value = ("nodes", nodes) if nodes != 1 else ("one_node", "false")
+        option = "--standalone" if "standalone" in settings else "the number of nodes"
+        raise InvalidSpec(
+            f"resources.{field} is {value}, but {option} of {launcher.name} means one node; leave one of the two out.",
+            field=f"resources.{field}",
+        )
+    if is_said or not has_hosts:
+        # Nodes of all versions take ``nodes: 1``, whereas earlier ones refuse ``one_node``.
+        document["resources"] = resources | ({"one_node": True} if filled_in else {"nodes": 1})
 
 
 def _command(

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from distroml import launchers
 from distroml.errors import UNDECODABLE, InvalidSpec
@@ -30,6 +31,7 @@ from distroml.spec_errors import (
     wrong_field,
     wrong_syntax,
 )
+from distroml.spec_scripts import asks_for_one_node
 from distroml.spec_strategies import MAX_WORKERS as MAX_WORKERS
 from distroml.spec_strategies import Compression as Compression
 from distroml.spec_strategies import Distributed as Distributed
@@ -113,7 +115,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             ge=1,
             le=MAX_WORKERS,
             description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
-            "more are taken where these lack room",
+            "more are taken where these lack room. Writing 1 sets one_node, unless all fields of resources are written",
         ),
     ] = 1
     memory_bytes: (
@@ -138,7 +140,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     one_node: Annotated[
         bool,
         Meta(
-            description="all workers of a script run on one node, also after a failure; the job waits until one has room"
+            description="all workers run on one node, also after a failure; the job waits until one has room"
         ),
     ] = False
 
@@ -531,7 +533,7 @@ def _decoded(body: bytes) -> JobSpec:
         raise wrong_field(error, document, JobSpec) from None
     except UNDECODABLE as error:
         raise wrong_syntax(error, body) from None
-    return spec
+    return _with_one_node(spec, plain_document(body))
 
 
 def convert_spec(document: Any) -> JobSpec:
@@ -541,4 +543,18 @@ def convert_spec(document: Any) -> JobSpec:
     except msgspec.ValidationError as error:
         raise wrong_field(error, document, JobSpec) from None
     check(spec)
-    return spec
+    return _with_one_node(spec, document)
+
+
+def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
+    """Only the document tells whether ``nodes: 1`` was chosen."""
+    if not asks_for_one_node(document):
+        return spec
+    return replace(spec, resources=replace(spec.resources, one_node=True))
+
+
+def without_implied_one_node(spec: JobSpec, body: bytes) -> JobSpec:
+    """For a cluster whose level lacks ``one_node``, and that took such a body before: without the field, unless it names it."""
+    if not spec.resources.one_node or plain_document(body).get("resources", {}).get("one_node"):
+        return spec
+    return replace(spec, resources=replace(spec.resources, one_node=False))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
@@ -44,6 +44,25 @@ _PARTS: Final = frozenset(
         "checkpointing.replicas",
     }
 )
+_ALWAYS_WRITTEN: Final = frozenset({"workers", "min_workers", "spares", "gpus_per_worker", "nodes"})
+"""What ``resources`` has wherever a version with ``nodes`` has encoded a whole specification."""
+MAY_SPREAD: Final = (
+    "This job asks for one node, but its workers may be spread over several: the cluster can keep them together only from "
+    "level 8 on. Upgrade all nodes, run 'distroml upgrade finish', and submit the job again."
+)
+
+
+def is_filled_in(resources: Mapping[str, Any]) -> bool:
+    """Whether a program wrote a document's ``resources`` with all defaults, as the API does. Those then express no wish."""
+    return resources.keys() >= _ALWAYS_WRITTEN
+
+
+def asks_for_one_node(document: Mapping[str, Any]) -> bool:
+    """Whether a valid document says ``one_node: true``, or has a ``nodes: 1`` that somebody chose."""
+    resources = document.get("resources", {})
+    if "one_node" in resources:
+        return bool(resources["one_node"])
+    return resources.get("nodes") == 1 and not is_filled_in(resources)
 
 
 def command_of(text: str, field: str = "script") -> list[str]:
@@ -88,10 +107,15 @@ def check_script(spec: JobSpec) -> None:
                 raise InvalidSpec(f"{name} is for jobs that have a script.", field=name)
         if spec.resources.nodes != default.resources.nodes:
             raise InvalidSpec(
-                "resources.nodes is for jobs that have a script; others are spread over all nodes.",
+                "resources.nodes above 1 is for jobs that have a script; others are spread over all nodes.",
                 field="resources.nodes",
             )
         return
+    if spec.resources.one_node and spec.resources.nodes != 1:
+        raise InvalidSpec(
+            f"resources.nodes is {spec.resources.nodes}, but resources.one_node is true; leave one of the two out.",
+            field="resources.nodes",
+        )
     if not command_of(spec.script):
         raise InvalidSpec(
             "script is empty; it is a command such as 'python train.py --lr 0.1'.", field="script"

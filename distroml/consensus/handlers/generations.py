@@ -97,6 +97,8 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
     includes a rank that a planned change was about to move.
     """
     check_ranks(state, job, len(members))
+    if job.spec.resources.one_node and len({member.node for member in members}) > 1:
+        raise Refused("conflict", f"job '{job.job_id}' must be on one node")
     used = state.slots_used(but_for=job.job_id)
     present = [one for one in (job.generation, job.outgoing) if one and job.status is not S.QUEUED]
     staying = {member.node for one in present for member in one.members}

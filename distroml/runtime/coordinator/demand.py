@@ -22,15 +22,22 @@ def slots_wanted(state: ClusterState, max_slots: int) -> int:
     """The slots in use and those that jobs lack, in a cluster that can grow to ``max_slots``.
 
     Jobs that more nodes would not start do not count: paused ones, those that wait for their
-    project's quota, and those that need more than ``max_slots``.
+    project's quota, those that need more than ``max_slots``, and those for one node that are larger than each.
     """
-    active = sorted(state.active_jobs(), key=lambda job: (-job.spec.priority, job.submit_index))
+    largest = max((node.slots for node in state.nodes.values()), default=0) or max_slots
+    active = [job for job in state.active_jobs() if not _fits_no_node(job, largest)]
+    active.sort(key=lambda job: (-job.spec.priority, job.submit_index))
     full = full_projects(state, present_part(state, state.index))
     tenants = tenants_of(state, active, full)
     jobs: dict[str, list[Job]] = {project: [] for project in tenants}
     for job in active:
         jobs[job.project].append(job)
     return min(max_slots, sum(_of_project(tenants[name], jobs[name], max_slots) for name in jobs))
+
+
+def _fits_no_node(job: Job, largest: int) -> bool:
+    resources = job.spec.resources
+    return job.status is JobStatus.QUEUED and resources.one_node and resources.fewest > largest
 
 
 def _of_project(tenant: Tenant, jobs: list[Job], max_slots: int) -> int:

@@ -57,6 +57,7 @@ def request_of(
         priority=job.spec.priority,
         submit_index=job.submit_index,
         nodes=resources.nodes if job.spec.script else None,
+        one_node=resources.one_node,
         affinity=affinity_of(job.spec),
         recovering=recovering,
         survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
@@ -120,12 +121,20 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: 
 def _held_if_short(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey
 ) -> str:
-    """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours."""
-    if not seen.freeing or not runs_the_program(job.spec):
+    """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours.
+
+    And a job on one node that misses the slot of the rank that failed would leave all its survivors behind.
+    """
+    freeing = seen.freeing
+    if job.spec.resources.one_node and job.status is JobStatus.RECOVERING and job.generation:
+        freeing = tuple(node for node in freeing if node == job.generation.members[0].node)
+    elif not runs_the_program(job.spec):
+        return ""
+    if not freeing:
         return ""
     if now.monotonic_s - sighting_of(job, facts).since_s >= job.backoff_s + settings.settle_s:
         return ""
-    return f"more slots are about to be free on {', '.join(seen.freeing[:MAX_NAMED_NODES])}"
+    return f"more slots are about to be free on {', '.join(freeing[:MAX_NAMED_NODES])}"
 
 
 def _awaited(

@@ -1,7 +1,7 @@
 """Where the ranks of one job go: spread over the nodes, beside its survivors.
 
 Pure; ``scheduler`` says whose turn it is. A gang's nodes must all reach each other and, during an upgrade,
-have the same worker version.
+have the same worker version. A job with ``one_node`` gets the best single node, or none.
 
 An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is
 free. Survivors of a failed generation keep their nodes, and their ranks if these still exist: they
@@ -56,6 +56,7 @@ class Request(Struct, frozen=True, kw_only=True):
     nodes: int | None = None
     """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
     for one host expect one disk."""
+    one_node: bool = False
     affinity: Affinity | None = None
     recovering: bool = False
     survivors: tuple[Member, ...] = ()
@@ -65,7 +66,7 @@ class Request(Struct, frozen=True, kw_only=True):
     held: str = ""
     """Why it may not start yet (backoff); its slots are kept for it meanwhile."""
     held_if_short: str = ""
-    """The same, but only if it would start with fewer than ``workers``."""
+    """The same, but only if it would start with fewer than ``workers`` or, with ``one_node``, without survivors."""
     project: str = DEFAULT_PROJECT
     gpus: bool = False
     """Whether each of its workers counts as a GPU."""
@@ -104,16 +105,25 @@ def place_alike(
     Prefer the placement that keeps the most survivors, then the one with the most ranks, then the
     newest version.
     """
-    found = (
-        place(request, [host for host in alike if host.node in group])
-        for alike in by_version(hosts).values()
-        for group in reversed(groups)  # save the largest for jobs that need it
-    )
+    found = (place(request, pool) for pool in _pools(request, hosts, groups))
     return max(
         (placement for placement in found if placement is not None),
         key=lambda one: (len(one.members) - len(one.joining), len(one.members)),
         default=None,
     )
+
+
+def _pools(request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]) -> list[list[Host]]:
+    """The sets of nodes that a job could run on, the preferred first."""
+    if request.one_node:
+        roomy = [host for host in hosts if host.free >= request.least]
+        roomy.sort(key=lambda one: (-one.worker_protocol, not one.ready, -one.free, one.node))
+        return [[host] for host in roomy]
+    return [
+        [host for host in alike if host.node in group]
+        for alike in by_version(hosts).values()
+        for group in reversed(groups)  # save the largest for jobs that need it
+    ]
 
 
 def place(request: Request, hosts: Iterable[Host]) -> Placement | None:

@@ -7,10 +7,12 @@ share and only from those above theirs, and the freed slots are kept for the wai
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
@@ -23,6 +25,7 @@ from distroml.projects import Project
 from distroml.runtime.coordinator.company import companies
 from distroml.runtime.coordinator.decisions import Decision, Turn
 from distroml.runtime.coordinator.facts import admitted_s
+from distroml.runtime.coordinator.placement import Request
 from distroml.runtime.coordinator.scheduler import FOREIGN, Head, Schedule
 from distroml.runtime.coordinator.worker_versions import by_version
 
@@ -70,13 +73,22 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
     pools = list(_pools(turn))
     leaving = {job.job_id: job for job in turn.active if _is_leaving(job)}
     for head, candidates, excess in _attempts(turn, leaving):
+        request = head.request
+        usable = _single_nodes(turn, request.least) if request.one_node else pools
         choices = (
-            _victims(gap, candidates, excess) for gap in _gaps(plan, head, pools, leaving.values())
+            _victims(gap, candidates, excess) for gap in _gaps(plan, head, usable, leaving.values())
         )
-        if victims := min((one for one in choices if one is not None), key=len, default=None):
+        possible = [one for one in choices if one is not None]
+        if victims := min(possible, key=partial(_cost, request), default=None):
             waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
             return {job.job_id: [_decision(job, waiter)] for job in victims}
     return {}
+
+
+def _cost(waiter: Request, victims: Sequence[Job]) -> tuple[float, int]:
+    """Between single nodes priorities count first, as within one: a higher victim would only preempt the lower jobs next."""
+    highest = max((job.spec.priority for job in victims), default=-math.inf)
+    return (highest if waiter.one_node else 0, len(victims))
 
 
 def _attempts(
@@ -166,6 +178,16 @@ def _pools(turn: Turn) -> Iterator[tuple[Set[str], int]]:
                 one.node: max(0, one.slots - taken[one.node]) for one in alike if one.node in group
             }
             yield free.keys(), sum(free.values())
+
+
+def _single_nodes(turn: Turn, least: int) -> list[tuple[Set[str], int]]:
+    """Like ``_pools``, for a job that needs ``least`` slots on one node."""
+    taken = _taken(turn)
+    return [
+        ({host.node}, max(0, host.slots - taken[host.node]))
+        for host in turn.survey.hosts
+        if not host.closed and host.slots >= least
+    ]
 
 
 def _victims(

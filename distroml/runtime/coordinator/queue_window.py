@@ -133,17 +133,21 @@ class _Lines:
 
     def __init__(self, state: ClusterState) -> None:
         self._slots = sum(node.slots for node in state.nodes.values())
+        self._largest = max((node.slots for node in state.nodes.values()), default=0)
         self._quotas = {
             name: one.quota for name, one in state.projects.items() if one.quota != Quota()
         }
-        self._by_size: dict[tuple[str, int, bool], _Line] = {}  # thousands of jobs have few sizes
+        self._by_size: dict[tuple[str, int, bool, bool], _Line] = {}
+        """Thousands of jobs have few sizes."""
 
     def of(self, job: Job) -> _Line:
         project, fewest = job.spec.project, job.spec.resources.fewest
-        size = (project, fewest, project in self._quotas and takes_gpus(job.spec))
+        one_node = job.spec.resources.one_node
+        size = (project, fewest, one_node, project in self._quotas and takes_gpus(job.spec))
         if size not in self._by_size:
             over = exceeded(self._quotas.get(project, Quota()), least_of(job.spec))
-            self._by_size[size] = (project, fewest <= self._slots and not over)
+            most = self._largest if one_node else self._slots
+            self._by_size[size] = (project, fewest <= most and not over)
         return self._by_size[size]
 
 

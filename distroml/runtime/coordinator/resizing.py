@@ -35,6 +35,13 @@ class _Room:
         self._free = free_slots(hosts.values())
         self._all_connect = not any(host.apart for host in hosts.values())
 
+    def open_to(self, job: Job) -> _Room:
+        """The part that a running job may use; a view that is not to be taken from."""
+        if not job.spec.resources.one_node or job.generation is None:
+            return self
+        node = job.generation.members[0].node
+        return _Room({node: self.hosts[node]} if node in self.hosts else {})
+
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
         """The nodes that have this worker version and can connect with ``members``."""
         return in_company(of_version(self.hosts, version), (one.node for one in members))
@@ -78,7 +85,8 @@ def changes(turn: Turn) -> dict[str, Placement]:
     found: dict[str, Placement] = {}
     for job in jobs:
         tenant = tenants[job.project]
-        placement = _moved(turn, job, room) or _grown(turn, job, room, tenant)
+        own = room.open_to(job)
+        placement = _moved(turn, job, own) or _grown(turn, job, own, tenant)
         if placement is not None and job.generation is not None:
             room.take(m for m in placement.members if m.rank in placement.joining)
             more = max(0, len(placement.members) - len(job.generation.members))
@@ -99,9 +107,8 @@ def _spare_changes(
     for job in jobs:
         assert job.generation is not None  # only settled jobs are looked at
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
-        spares = _spares(
-            turn, job, room, tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
-        )
+        wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
+        spares = _spares(turn, job, room.open_to(job), wanted)
         room.take(spares)
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         if _places(spares) != _places(job.generation.spares):

@@ -6,7 +6,8 @@ is always the first of the project with the fewest slots per weight.
 
 The first job that finds too few slots blocks all lines: nothing may take the slots it waits for, else a large
 job would starve. One that waits for jobs of its own project to end, as under a quota, blocks only its own line.
-One that is larger than the cluster or its quota is skipped, since waiting for it would be for nothing.
+One that is larger than the cluster or its quota, or with ``one_node`` than every node, is skipped, since waiting for
+it would be for nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +33,14 @@ from distroml.runtime.coordinator.placement import (
     place_spares,
     without,
 )
-from distroml.runtime.coordinator.shortfall import absent, need, offer, remedy
+from distroml.runtime.coordinator.shortfall import (
+    TO_SPREAD,
+    absent,
+    need,
+    no_node_holds,
+    offer,
+    remedy,
+)
 from distroml.runtime.coordinator.worker_versions import of_version, shortage
 
 FOREIGN: Final = "a job of another project"
@@ -139,9 +147,17 @@ class _Pass:
             one.slots for one in self._left.values() if not one.closed
         )
         self._most = returning_slots + largest(self._left.values(), self._groups)
+        self._largest_node = max(
+            (one.slots for one in self._left.values() if not one.closed), default=0
+        )
+        self._most_on_one = max(returning_slots, self._largest_node)
         self._offered = offer(self._left.values())
         self._absent = absent(unfit)
-        self._shares = fair_shares(self._total, tenants, lines)
+        possible = {
+            name: [one for one in line if not (one.one_node and one.least > self._most_on_one)]
+            for name, line in lines.items()
+        }
+        self._shares = fair_shares(self._total, tenants, possible)
         self._contested = len(lines) > 1
         self._starting: list[tuple[Request, Placement]] = []
         self._waiting: dict[str, str] = {}
@@ -170,6 +186,8 @@ class _Pass:
             alike = in_company(
                 of_version(self._left, version), (one.node for one in placed.members)
             )
+            if request.one_node:
+                alike = {placed.members[0].node: self._left[placed.members[0].node]}
             wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
             spares = place_spares(wanted, len(placed.members), alike)
             self._left = without(self._left, spares)
@@ -209,8 +227,8 @@ class _Pass:
         limit = exceeded(tenant.quota, request.usage(request.least), tenant.used)
         if not limit:
             return ""
-        if request.least > self._most:
-            return self._too_large(request)
+        if too_large := self._too_large(request):
+            return too_large
         self._hold_up(request, by_quota=True)
         return f"project '{request.project}' has a quota of {limit}, and its other jobs leave too little of that"
 
@@ -227,12 +245,16 @@ class _Pass:
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
         is_short = len(placed.members) < request.workers
-        held = request.held or (request.held_if_short if is_short else "")
+        moves = request.one_node and len(placed.joining) == len(placed.members)
+        held = request.held or (request.held_if_short if is_short or moves else "")
         if not held:
             self._starting.append((request, placed))
         return held
 
     def _too_large(self, request: Request) -> str:
+        if request.one_node and self._largest_node and request.least > self._most_on_one:
+            advice = no_node_holds(request.least, self._largest_node)
+            return self._short_of_slots(request, self._absent, advice)
         if request.least > self._total:
             return self._short_of_slots(request, self._absent or remedy(request.least))
         if request.least > self._most:
@@ -244,12 +266,17 @@ class _Pass:
     def _wait_for_slots(self, request: Request) -> str:
         if self._hold_up(request).behind:
             return self._short_of_slots(request, f"ahead of it: {FOREIGN}")
+        if request.one_node:
+            free = sum(max(0, one.free) for one in self._left.values() if not one.closed)
+            advice = TO_SPREAD if free >= request.least else ""
+            return self._short_of_slots(request, self._absent, request.held, advice)
         versions = shortage(request.least, self._left.values())
         apart = distance(request.least, self._left.values(), self._groups)
         return self._short_of_slots(request, self._absent, versions, apart, request.held)
 
     def _short_of_slots(self, request: Request, *more: str) -> str:
-        return "; ".join(filter(None, (need(request.least, request.workers), self._offered, *more)))
+        needs = need(request.least, request.workers, one_node=request.one_node)
+        return "; ".join(filter(None, (needs, self._offered, *more)))
 
     def _hold_up(self, request: Request, *, by_quota: bool = False) -> Head:
         """Block the job's line, and the others too if what they leave free can start it."""

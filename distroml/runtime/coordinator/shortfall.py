@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 MAX_NAMED: Final = 4
 """Nodes that are named; more are counted."""
+TO_SPREAD: Final = "to allow several nodes, submit it with --set resources.one_node=false and without --standalone or --nnodes 1"
 
 
 def offer(hosts: Iterable[Host]) -> str:
@@ -32,9 +33,10 @@ def offer(hosts: Iterable[Host]) -> str:
     return f"{said}: " + ", ".join(f"{count} on {node}" for node, count in sorted(free.items()))
 
 
-def need(least: int, workers: int) -> str:
+def need(least: int, workers: int, *, one_node: bool = False) -> str:
     """Such as ``needs 4 slots``."""
-    return f"needs {'at least ' if least < workers else ''}{counted(least, 'slot')}"
+    where = " on one node" if one_node and least > 1 else ""
+    return f"needs {'at least ' if least < workers else ''}{counted(least, 'slot')}{where}"
 
 
 def counted(number: int, noun: str) -> str:
@@ -51,6 +53,14 @@ def absent(unfit: Sequence[str]) -> str:
 def remedy(least: int) -> str:
     """Advice for a job that can never fit the current cluster."""
     return "start more nodes" + (", or set resources.min_workers" if least > 1 else "")
+
+
+def no_node_holds(least: int, largest: int) -> str:
+    """Advice for a job that must be on one node, and is larger than each."""
+    return (
+        f"the largest node has {largest}, so other jobs go first: start a node with {least} slots, or ask for fewer "
+        f"workers; {TO_SPREAD}"
+    )
 
 
 def _are(total: int) -> str:

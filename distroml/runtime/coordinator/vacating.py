@@ -4,7 +4,8 @@ resumes elsewhere.
 Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
 which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
 at once; and none can if only nodes with workers of another version have room. Nor is it
-enough that some stay if all holders of a piece leave. Then ``VacateGeneration`` has the ranks stop
+enough that some stay if all holders of a piece leave, and a job on one node moves as a whole.
+Then ``VacateGeneration`` has the ranks stop
 at a step boundary and save a checkpoint there. Once that is
 committed, the generation ends, and the next one begins with it as soon as there is room. Whoever
 dies meanwhile, the log knows which checkpoint is whole.
@@ -40,6 +41,9 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     staying = [member for member in members if not turn.survey.to_move(member)]
     if len(staying) == len(members):
         return False
+    if spec.resources.one_node:
+        hosts = turn.schedule.left.values()
+        return any(not host.closed and host.free >= spec.resources.fewest for host in hosts)
     free = free_slots(turn.schedule.left.values())
     if spec.script is not None:
         return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
