@@ -248,12 +248,15 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     still_s = turn.now.monotonic_s - since_s
     if len(seen) < len(run.generation.members):
         still_s = 0.0  # silent ranks may be the cause; leave that to the failure detector
+    limits = turn.settings.hang
+    if run.job.spec.hang_limit_s is not None:
+        limits = replace(limits, limit_s=run.job.spec.hang_limit_s)
     if run.job.spec.script is not None:
-        found = find_idle(seen, still_s, scripts.patience(run.job, turn.settings.hang))
+        found = find_idle(seen, still_s, scripts.patience(run.job, limits))
     else:
-        found = find_hang(seen, still_s, turn.settings.hang)
+        found = find_hang(seen, still_s, limits)
     if found is None and run.generation.running_at is not None:
-        found = find_mute(seen, turn.settings.hang)
+        found = find_mute(seen, limits)
     if found is None:
         return None
     culprit = next(m for m in run.generation.members if m.rank == found.rank)

@@ -4,7 +4,7 @@ Pure; used by ``reconciler``. A rank that stands still stops all others within a
 wait for it in a collective. So the only symptom is that no rank advances, and the culprit is the
 one that does not wait: its process is stopped, or its control thread is silent, or it is busy
 outside of collectives, or it came to the collective last. The deadline is derived from the job's
-own step times; there is no such estimate for evaluations.
+own step times; there is no such estimate for evaluations. A job's ``hang_limit_s`` replaces all of that.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from distroml.runtime.control.messages import PULSE_S
 STANDSTILL = "no rank completed a step"
 SILENT_S = 4 * PULSE_S
 """A control thread that is silent for longer is not running."""
+SIGN_LAG_S = 1.5
+"""How late a script's output and work may be noticed: its worker looks at them about once a second."""
 
 
 _BEFORE_TRAINING = frozenset({WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING})
@@ -38,6 +40,8 @@ class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
     steps."""
     ceiling_s: float = 600.0
     """Also the deadline while no step has been timed, and of an evaluation."""
+    limit_s: float | None = None
+    """The job's own deadline, whatever its ranks do."""
 
 
 class Hang(Struct, frozen=True, kw_only=True):
@@ -76,18 +80,28 @@ def find_idle(
     at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
     found = _stopped(at_work, settings)
     if found is None and at_work and all(fact.program_pid for fact in at_work.values()):
-        limit_s = max(deadline_s(at_work, settings), settings.script_floors * settings.floor_s)
-        if len(at_work) < len(ranks):  # the others wait in vain, or have more to do by themselves
-            in_vain = all(fact.waiting_s > 0 for fact in at_work.values())
-            limit_s = settings.floor_s if in_vain else settings.ceiling_s
-        found = _to_blame(at_work, still_s) if still_s >= limit_s else None
+        limit_s = _script_deadline_s(at_work, settings, some_ended=len(at_work) < len(ranks))
+        found = _overdue(at_work, still_s, settings) if still_s >= limit_s else None
     if found is None:
         return None
     return replace(found, only_script=at_work[found.rank].silent_s < 2 * PULSE_S)
 
 
+def _script_deadline_s(
+    at_work: Mapping[int, WorkerFact], settings: HangSettings, *, some_ended: bool
+) -> float:
+    if settings.limit_s is not None:
+        return settings.limit_s + SIGN_LAG_S
+    if some_ended:  # the others wait in vain, or have more to do by themselves
+        in_vain = all(fact.waiting_s > 0 for fact in at_work.values())
+        return settings.floor_s if in_vain else settings.ceiling_s
+    return max(deadline_s(at_work, settings), settings.script_floors * settings.floor_s)
+
+
 def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:
     """How long a step, or an evaluation, may take at most before somebody is said to hang."""
+    if settings.limit_s is not None:
+        return settings.limit_s
     if any(fact.evaluating for fact in ranks.values()):
         return settings.ceiling_s
     slowest_s = _slowest_step_s([fact.timing for fact in ranks.values() if fact.timing])
@@ -137,7 +151,16 @@ def _without_progress(
 ) -> Hang | None:
     if not ranks or any(fact.phase is not WorkerPhase.TRAINING for fact in ranks.values()):
         return None
-    return _to_blame(ranks, still_s) if still_s >= deadline_s(ranks, settings) else None
+    return _overdue(ranks, still_s, settings) if still_s >= deadline_s(ranks, settings) else None
+
+
+def _overdue(ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings) -> Hang:
+    """The rank to blame for a missed deadline, and how to get another one."""
+    found = _to_blame(ranks, still_s)
+    advice = "to change the limit, set hang_limit_s"
+    if settings.limit_s is not None:
+        advice = f"the job's hang_limit_s is {settings.limit_s:.10g}"
+    return replace(found, said=f"{found.said}; {advice}")
 
 
 def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
