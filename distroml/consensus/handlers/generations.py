@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.consensus import restarts
 from distroml.consensus.handlers.admission import charged, check_ranks
 from distroml.consensus.handlers.change import (
     Change,
@@ -27,6 +28,7 @@ from distroml.model import (
     BLAMELESS,
     LIMITABLE,
     TERMINAL,
+    Event,
     Generation,
     Incident,
     Job,
@@ -152,7 +154,7 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
     assert job.generation is not None  # its number was just compared with one that is >= 1
     if job.generation.running_at is not None:
         raise Refused("wrong-status", f"generation {command.generation} trains already")
-    incidents = job.incidents
+    incidents, is_restart = job.incidents, restarts.is_restart(job, state.level)
     if incidents and incidents[-1].next_generation == command.generation:
         recovered = replace(
             incidents[-1],
@@ -164,6 +166,9 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
         )
         if command.resume_step is not None:
             recovered = replace(recovered, resume_step=command.resume_step)
+        if is_restart:
+            source = restarts.source(recovered.resume_step, command.source)
+            recovered = replace(recovered, source=source)
         incidents = (*incidents[:-1], recovered)
     vacated = job.generation.vacated or job.is_to_release
     changes: dict[str, Any] = {
@@ -176,11 +181,15 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
         return Change(updated(state, job, context, **changes), job_id=job.job_id)
     workers = len(job.generation.members)
     reason = f"generation {command.generation}: {workers} worker{'s'[: workers != 1]} training"
+    if is_restart:
+        reason = restarts.pending(reason)
     return moved(state, job, context, S.RUNNING, reason, **changes)
 
 
 def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped) -> Change:
     job = current_job(state, command.job_id, command.generation, *ASSIGNED)
+    if restarts.is_restart(job, state.level):
+        return _tell_outcome(state, context, job, command)
     last = job.incidents[-1] if job.incidents else None
     if last is None or last.next_generation != command.generation:
         raise Refused("wrong-status", f"generation {command.generation} ends no incident")
@@ -188,10 +197,40 @@ def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped)
     if command.resume_step is not None:
         stepped = replace(stepped, resume_step=command.resume_step)
     incidents = (*job.incidents[:-1], stepped)
-    event = new_event(
-        context, "recovered", job_id=job.job_id, incident=last.number, phases_ms=stepped.phases_ms
-    )
+    event = _recovered(context, job, stepped)
     return Change(updated(state, job, context, incidents=incidents), (event,), job.job_id)
+
+
+def _tell_outcome(
+    state: ClusterState, context: Context, job: Job, command: c.MarkStepped
+) -> Change:
+    """Record what came of a script's restart. One after a pause has no incident, and ``stepped_at`` 0 means no step."""
+    generation, incidents, step = job.generation, job.incidents, command.resume_step
+    assert generation is not None  # its number was just compared with one that is >= 1
+    events: tuple[Event, ...] = ()
+    if incidents and (last := incidents[-1]).next_generation == command.generation:
+        step = last.resume_step if step is None else step
+        last = replace(last, resume_step=step, source=restarts.revised_source(last.source, step))
+        if command.stepped_at and last.first_step_at is None:
+            last = replace(last, first_step_at=command.stepped_at)
+            events = (_recovered(context, job, last),)
+        incidents = (*incidents[:-1], last)
+    if restarts.is_told(generation):
+        return Change(updated(state, job, context, incidents=incidents), events, job.job_id)
+    generation = replace(generation, reason=restarts.with_outcome(generation.reason, step))
+    reason = restarts.with_outcome(job.reason, step)
+    change = told(state, job, context, reason, generation=generation, incidents=incidents)
+    return Change(change.state, (*change.events, *events), job.job_id)
+
+
+def _recovered(context: Context, job: Job, incident: Incident) -> Event:
+    return new_event(
+        context,
+        "recovered",
+        job_id=job.job_id,
+        incident=incident.number,
+        phases_ms=incident.phases_ms,
+    )
 
 
 def _fail_generation(state: ClusterState, context: Context, command: c.FailGeneration) -> Change:
@@ -227,12 +266,20 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     # set.
     if result is not None and job.started_at is not None and state.level < 3:
         result = replace(result, duration_s=round(context.at - job.started_at, 3))
+    reason = command.reason
+    # Beside an error or a stop, a script that never showed its outcome needs no word on it.
+    if (
+        job.generation is not None
+        and restarts.is_restart(job, state.level)
+        and (command.status is S.COMPLETED or restarts.is_told(job.generation))
+    ):
+        reason = restarts.at_the_end(reason, job.generation)
     return moved(
         state,
         job,
         context,
         command.status,
-        command.reason,
+        reason,
         outgoing=None,
         stopped=state.level >= 2 and command.status is S.CANCELLED,
         result=result,

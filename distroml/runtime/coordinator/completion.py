@@ -14,7 +14,7 @@ from distroml.runtime.coordinator.checkpoint_progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import MAX_REASON_BYTES, Blame, clip, ranks_text
 from distroml.runtime.coordinator.facts import lasted_s, sighting_of
-from distroml.runtime.coordinator.scripts import completed_text
+from distroml.runtime.coordinator.scripts import completed_text, tell_restart
 
 SCRIPT_KEEPS = "what its script had saved is kept"
 DIGEST_CHARS = 12
@@ -63,7 +63,12 @@ def finish(
 def conclude(
     turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome], at: Progress
 ) -> Decision | None:
-    """The end of a run whose ranks all finished; None while the final checkpoint is still being committed."""
+    """The end of a run whose ranks all finished; None while the final checkpoint is still being committed.
+
+    A script that ended right after a restart first has that recorded, and ends in the next turn.
+    """
+    if telling := tell_restart(turn, run, ends=True):
+        return telling[0]
     if have_diverged(outcomes):
         verdict = _diverged(turn, run, outcomes)
         reason = f"generation {run.generation.number}: {verdict.reason}"

@@ -93,6 +93,7 @@ def fail_generation(
     verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
+    marks += scripts.tell_restart(turn, run, ends=True)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = _steps_at_stake(turn, run)
     progressed = job.made_progress(highest_step, verdict.observed_at)

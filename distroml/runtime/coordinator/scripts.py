@@ -1,4 +1,4 @@
-"""The rules that differ for script jobs: their failures and their end. Pure."""
+"""The rules that differ for script jobs: their failures, restarts and end. Pure."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from distroml.commands import MarkStepped
+from distroml.consensus import restarts
 from distroml.dataset_tasks import runs_the_program
 from distroml.model import FailureKind, Job
 from distroml.reports import WorkerOutcome, WorkerPhase
-from distroml.runtime.coordinator.decisions import Running
+from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import Blame, ranks_text
 from distroml.runtime.coordinator.hang import STANDSTILL, HangSettings
 from distroml.spec import JobSpec
@@ -72,6 +74,30 @@ def patience(job: Job, settings: HangSettings) -> HangSettings:
     hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
     floors = settings.script_floors * MORE_PATIENCE**hangs
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
+
+
+def tell_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decision]:
+    """Have the log say what came of a restart, once each rank has made a step.
+
+    Args:
+        ends: the generation is about to end, so that what any rank knows now is all that will be known.
+    """
+    if not restarts.is_restart(run.job, turn.level) or restarts.is_told(run.generation):
+        return []
+    marks = [fact.marks for fact in run.ranks.values()]
+    times = [one.stepped_at for one in marks if one.stepped_at is not None]
+    step = min((one.resume_step for one in marks if one.resume_step is not None), default=None)
+    all_stepped = len(times) == len(run.generation.members)
+    if not all_stepped and not (ends and step is not None):
+        return []
+    command = MarkStepped(
+        job_id=run.job.job_id,
+        generation=run.generation.number,
+        stepped_at=max(times) if all_stepped else 0.0,
+        resume_step=step,
+    )
+    reason = f"generation {run.generation.number}: {restarts.outcome(step)}"
+    return [Decision(action=command, reason=reason)]
 
 
 def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:

@@ -25,6 +25,7 @@ class Status:
         self._link = link
         self._marks = Marks(left_at=left_at)
         self._began_s = time.monotonic()
+        self._resume_step: int | None = None
         self.position = Position(generation, WorkerPhase.CONNECTING, step=0, epoch=0)
         self.waiting_s = 0.0
         """For how long the script has been waiting for other ranks, as far as that is seen."""
@@ -50,6 +51,7 @@ class Status:
             joins: whether such a loop has yet to begin with its steps.
         """
         progress, marks, now_s = observer.progress, self._marks, time.monotonic()
+        self._resume_step = progress.resume_step
         if loop is not None and loop.marks is not None:
             marks = replace(loop.marks, left_at=marks.left_at)
         elif marks.stepped_at is None and progress.stepped_s is not None:
@@ -74,7 +76,10 @@ class Status:
         ended = self.position._replace(
             phase=WorkerPhase.FINISHING, program_pid=None, standby=None, evaluating=False
         )
-        self._tell(ended, self._marks)
+        marks = self._marks
+        if marks.resume_step is None:  # it may have loaded its last save, and had no step left
+            marks = replace(marks, resume_step=self._resume_step)
+        self._tell(ended, marks)
 
     def _tell(self, position: Position, marks: Marks, records: Sequence[MetricRecord] = ()) -> None:
         if (position.phase, marks) != (self.position.phase, self._marks):

@@ -1,0 +1,65 @@
+"""What came of a script's restart, in the words of reasons and incidents. Pure.
+
+Only the script knows where it goes on, and it shows that after its generation has begun to train. The generation's reason
+then gets the outcome, and so records that it was told. These texts enter the state: another wording needs another level.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from distroml.dataset_tasks import runs_the_program
+from distroml.model import Generation, Job
+
+LEVEL: Final = 8
+_TOLD: Final = "; after this restart "
+_PENDING: Final = "; it is not known yet whether its script resumed or started over"
+_UNKNOWN_SOURCE: Final = "not known whether it resumed or started over"
+
+
+def is_restart(job: Job, level: int) -> bool:
+    """Whether the job's generation starts a user's script again, after a failure or a pause, and is to say what came of it."""
+    is_script = job.spec.script is not None and not runs_the_program(job.spec)
+    return is_script and level >= LEVEL and job.generation_number > 1
+
+
+def is_told(generation: Generation) -> bool:
+    """Whether its outcome is recorded, if only as unknown."""
+    return _TOLD in generation.reason
+
+
+def outcome(resume_step: int | None) -> str:
+    """Such as ``resumed from step 40``."""
+    if resume_step is None:
+        return _UNKNOWN_SOURCE
+    return f"resumed from step {resume_step}" if resume_step else "started over at step 0"
+
+
+def source(resume_step: int | None, how: str) -> str:
+    """An incident's ``source``: the outcome, and what the workers said of their start."""
+    return f"{outcome(resume_step)} ({how})" if how else outcome(resume_step)
+
+
+def revised_source(before: str, resume_step: int | None) -> str:
+    """A ``source`` with a later outcome."""
+    return source(resume_step, before.partition(" (")[2].removesuffix(")"))
+
+
+def pending(reason: str) -> str:
+    """The reason of a job whose script has yet to show where it goes on."""
+    return reason + _PENDING
+
+
+def with_outcome(reason: str, resume_step: int | None) -> str:
+    """The reason of a job or its generation, once the script has shown all that it will."""
+    return f"{reason.removesuffix(_PENDING)}{_TOLD}{_clause(resume_step)}"
+
+
+def at_the_end(reason: str, generation: Generation) -> str:
+    """The reason of a job that ends with this generation."""
+    clause = generation.reason.partition(_TOLD)[2] or _clause(None)
+    return f"{reason}; after its last restart {clause}"
+
+
+def _clause(resume_step: int | None) -> str:
+    return f"it is {_UNKNOWN_SOURCE}" if resume_step is None else f"it {outcome(resume_step)}"
