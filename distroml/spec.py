@@ -464,7 +464,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             float,
             Meta(
                 ge=1,
-                le=30 * 86_400,
+                le=7 * 86_400,
                 description="seconds without progress after which the job hangs and restarts, also in its first step and in "
                 "evaluations; null: its step times and the nodes' settings decide",
             ),

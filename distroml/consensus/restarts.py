@@ -28,6 +28,12 @@ def is_told(generation: Generation) -> bool:
     return _TOLD in generation.reason
 
 
+def is_news(generation: Generation, resume_step: int | None) -> bool:
+    """Whether that is more than was recorded. A script may print a step before its optimizer shows where it resumed."""
+    told = generation.reason.partition(_TOLD)[2]
+    return not told or (told == _clause(None) and resume_step is not None)
+
+
 def outcome(resume_step: int | None) -> str:
     """Such as ``resumed from step 40``."""
     if resume_step is None:
@@ -51,8 +57,8 @@ def pending(reason: str) -> str:
 
 
 def with_outcome(reason: str, resume_step: int | None) -> str:
-    """The reason of a job or its generation, once the script has shown all that it will."""
-    return f"{reason.removesuffix(_PENDING)}{_TOLD}{_clause(resume_step)}"
+    """The reason of a job or its generation, with this outcome in place of an earlier one."""
+    return f"{reason.removesuffix(_PENDING).partition(_TOLD)[0]}{_TOLD}{_clause(resume_step)}"
 
 
 def at_the_end(reason: str, generation: Generation) -> str:

@@ -215,7 +215,7 @@ def _tell_outcome(
             last = replace(last, first_step_at=command.stepped_at)
             events = (_recovered(context, job, last),)
         incidents = (*incidents[:-1], last)
-    if restarts.is_told(generation):
+    if not restarts.is_news(generation, step):
         return Change(updated(state, job, context, incidents=incidents), events, job.job_id)
     generation = replace(generation, reason=restarts.with_outcome(generation.reason, step))
     reason = restarts.with_outcome(job.reason, step)

@@ -22,7 +22,7 @@ def slots_wanted(state: ClusterState, max_slots: int) -> int:
     """The slots in use and those that jobs lack, in a cluster that can grow to ``max_slots``.
 
     Jobs that more nodes would not start do not count: paused ones, those that wait for their
-    project's quota, those that need more than ``max_slots``, and those for one node that are larger than each.
+    project's quota, and those that need more than ``max_slots``.
     """
     largest = max((node.slots for node in state.nodes.values()), default=0) or max_slots
     active = [job for job in state.active_jobs() if not _fits_no_node(job, largest)]
@@ -36,6 +36,7 @@ def slots_wanted(state: ClusterState, max_slots: int) -> int:
 
 
 def _fits_no_node(job: Job, largest: int) -> bool:
+    """More nodes of the sizes that there are would not start such a job."""
     resources = job.spec.resources
     return job.status is JobStatus.QUEUED and resources.one_node and resources.fewest > largest
 

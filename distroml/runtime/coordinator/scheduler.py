@@ -245,7 +245,8 @@ class _Pass:
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
         is_short = len(placed.members) < request.workers
-        moves = request.one_node and len(placed.joining) == len(placed.members)
+        all_new = len(placed.joining) == len(placed.members)
+        moves = request.one_node and bool(request.survivors) and all_new
         held = request.held or (request.held_if_short if is_short or moves else "")
         if not held:
             self._starting.append((request, placed))

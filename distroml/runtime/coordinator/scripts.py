@@ -82,13 +82,14 @@ def tell_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decisi
     Args:
         ends: the generation is about to end, so that what any rank knows now is all that will be known.
     """
-    if not restarts.is_restart(run.job, turn.level) or restarts.is_told(run.generation):
+    if not restarts.is_restart(run.job, turn.level):
         return []
     marks = [fact.marks for fact in run.ranks.values()]
     times = [one.stepped_at for one in marks if one.stepped_at is not None]
     step = min((one.resume_step for one in marks if one.resume_step is not None), default=None)
     all_stepped = len(times) == len(run.generation.members)
-    if not all_stepped and not (ends and step is not None):
+    is_due = all_stepped or (ends and step is not None)
+    if not is_due or not restarts.is_news(run.generation, step):
         return []
     command = MarkStepped(
         job_id=run.job.job_id,

@@ -65,6 +65,7 @@ class Relay:
             workers=spec.resources.workers,
             distributed=spec.distributed,
             compression=spec.compression,
+            hang_limit_s=spec.hang_limit_s,
         )
         self.was_used = False
         """Whether a script has ever come."""

@@ -54,6 +54,7 @@ class Welcome(Struct, frozen=True, tag=True, kw_only=True):
     """This and what follows are from the job's specification."""
     distributed: Distributed = Distributed()
     compression: Compression = Compression()
+    hang_limit_s: float | None = None
 
 
 class HandOver(Struct, frozen=True, tag=True, kw_only=True):

@@ -57,6 +57,8 @@ class Status:
         elif marks.stepped_at is None and progress.stepped_s is not None:
             stepped_at = host_time() - (now_s - progress.stepped_s)
             marks = replace(marks, stepped_at=stepped_at, resume_step=progress.resume_step)
+        elif marks.resume_step is None and progress.counted:  # it had printed a step before
+            marks = replace(marks, resume_step=progress.resume_step)
         self.waiting_s = loop.waiting_s if loop else now_s - (progress.meets_since_s or now_s)
         position = self.position._replace(
             phase=WorkerPhase.CONNECTING if joins else WorkerPhase.TRAINING,

@@ -68,7 +68,7 @@ class RankGroup(Group):
         """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
         self.host = host
         self.patience_s = 0.0
-        """Added to its timeouts, for ranks that may wait for data. To be set before ``open``."""
+        """Added to its timeouts, for ranks that may wait for data, and by a job's own hang limit. To be set before ``open``."""
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.RLock()
         self._pending: set[Operation] = set()
