@@ -7,12 +7,15 @@ import re
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from distroml.errors import InvalidSpec
 from distroml.launchers import without_launcher
+from distroml.spec import JobSpec, Resources, parse_spec
 
-FOUR = {"resources": {"workers": 4}}
+ON_ONE = {"resources": {"nodes": 1}}
+FOUR = {"resources": {"workers": 4, "nodes": 1}}
 ON_TWO = {"resources": {"workers": 4, "nodes": 2}}
 
 
@@ -20,10 +23,10 @@ ON_TWO = {"resources": {"workers": 4, "nodes": 2}}
     ("typed", "script", "fields"),
     [
         ('python  t.py "a b" torchrun', 'python  t.py "a b" torchrun', {}),
-        ("torchrun t.py --nnodes 9", "python t.py --nnodes 9", {}),
+        ("torchrun t.py --nnodes 9", "python t.py --nnodes 9", ON_ONE),
         ("torchrun --nproc_per_node=2 --nnodes 2 -- t.py 'a b'", "python t.py 'a b'", ON_TWO),
         ("/opt/v/bin/torchrun --nproc 4 -m pkg.t", "/opt/v/bin/python -m pkg.t", FOUR),
-        ("torchrun --no-python --max-restarts 0 ./t.sh", "./t.sh", {"max_restarts": 0}),
+        ("torchrun --no-python --max-restarts 0 ./t.sh", "./t.sh", ON_ONE | {"max_restarts": 0}),
         (
             "torchrun --nnodes 1:3 --nproc 2 t.py",
             "python t.py",
@@ -32,14 +35,14 @@ ON_TWO = {"resources": {"workers": 4, "nodes": 2}}
         (
             "A=1 python3 -W ignore -um torch.distributed.run t.py",
             "python3 -W ignore -u t.py",
-            {"env": {"A": "1"}},
+            ON_ONE | {"env": {"A": "1"}},
         ),
         (
             "python -m torch.distributed.launch t.py x",
             "python t.py '--local-rank=${local_rank}' x",
-            {},
+            ON_ONE,
         ),
-        ("python -m torch.distributed.launch --use_env t.py", "python t.py", {}),
+        ("python -m torch.distributed.launch --use_env t.py", "python t.py", ON_ONE),
         ("deepspeed --num_gpus 4 t.py", "python t.py '--local_rank=${local_rank}'", FOUR),
         (
             "accelerate launch --num_machines 2 --num_processes 4 --cpu --mixed_precision bf16 t.py",
@@ -56,10 +59,10 @@ def test_a_command_becomes_fields_once(typed: str, script: str, fields: dict[str
 
 def test_what_is_dropped_is_named() -> None:
     document, notes = without_launcher(
-        {"script": "torchrun --standalone -r3 --nproc-per-node gpu t.py", **FOUR}
+        {"script": "torchrun --rdzv-id 7 -r3 --nproc-per-node gpu t.py", **FOUR}
     )
     assert document == {"script": "python t.py", **FOUR}
-    assert re.search(r"--standalone.*\n.* -r .*\n.*4 ranks", "\n".join(notes))
+    assert re.search(r"--rdzv-id.*\n.* -r .*\n.*4 ranks", "\n".join(notes))
 
 
 @pytest.mark.parametrize(
@@ -80,6 +83,59 @@ def test_what_is_dropped_is_named() -> None:
 def test_what_cannot_be_followed_is_refused(typed: str, told: str) -> None:
     with pytest.raises(InvalidSpec, match=told):
         without_launcher({"script": typed, "max_restarts": 5})
+
+
+def parsed(script: str | None, resources: object) -> JobSpec:
+    return parse_spec(msgspec.json.encode({"script": script, "resources": resources}))
+
+
+@pytest.mark.parametrize(
+    ("script", "resources", "one_node"),
+    [
+        ("torchrun --standalone --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nnodes 1:1 --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nproc-per-node 2 t.py", {"nodes": 2}, False),
+        ("torchrun --nproc-per-node 2 t.py", {"one_node": False}, False),
+        ("torchrun --nproc-per-node 2 t.py", Resources(workers=2), True),
+        ("torchrun --nnodes 1:2 t.py", {}, False),
+        ("accelerate launch --num_processes 2 t.py", {}, True),
+        ("deepspeed --num_gpus 2 --hostfile hosts t.py", {}, False),
+        ("deepspeed --num_gpus 2 --hostfile hosts --num_nodes 1 t.py", {}, True),
+        ("python t.py", {"workers": 2}, False),
+        ("python t.py", {"nodes": 1}, True),
+        ("python t.py", {"nodes": 1.0}, True),
+        ("python t.py", {"nodes": 1, "one_node": False}, False),
+        (None, {"nodes": 1}, True),
+        (None, {}, False),
+    ],
+)
+def test_what_means_one_node_and_that_the_whole_specification_means_the_same(
+    script: str | None, resources: object, one_node: bool
+) -> None:
+    spec = parsed(script, resources)
+    assert spec.resources.one_node is one_node
+    assert parse_spec(msgspec.json.encode(spec)) == spec
+
+
+def test_the_defaults_that_an_earlier_version_filled_in_ask_for_nothing() -> None:
+    written = {"workers": 4, "min_workers": None, "spares": 0, "gpus_per_worker": 0, "nodes": 1}
+    assert not parsed("python t.py", written).resources.one_node
+
+
+@pytest.mark.parametrize(
+    ("script", "resources"),
+    [
+        ("torchrun --standalone --nnodes 2 t.py", {}),
+        ("torchrun --standalone t.py", {"one_node": False}),
+        ("torchrun --nnodes 1 t.py", {"nodes": 2}),
+        ("torchrun --nnodes 2 t.py", {"one_node": True}),
+        ("python t.py", {"nodes": 2, "one_node": True}),
+    ],
+)
+def test_one_node_and_several_are_refused_together(script: str, resources: object) -> None:
+    with pytest.raises(InvalidSpec, match=r"resources\..*leave one of the two out"):
+        parsed(script, resources)
 
 
 def test_every_option_of_the_installed_torchrun_is_known() -> None:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 MAX_NAMED: Final = 4
 """Nodes that are named; more are counted."""
-TO_SPREAD: Final = "to allow several nodes, submit it with --set resources.one_node=false and without --standalone or --nnodes 1"
+TO_SPREAD: Final = "to allow several nodes, submit it with --set resources.one_node=false and without --standalone, --nnodes 1 or --nodes 1"
 
 
 def offer(hosts: Iterable[Host]) -> str:

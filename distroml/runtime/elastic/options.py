@@ -37,7 +37,12 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
     elif own.compression not in (Compression(), compression):
         say("distroml: the job's compression takes the place of the script's")
     resources = {"workers": job.workers}
-    return _spec(distributed=distributed, compression=compression, resources=resources, hang_limit_s=job.hang_limit_s)
+    return _spec(
+        distributed=distributed,
+        compression=compression,
+        resources=resources,
+        hang_limit_s=job.hang_limit_s,
+    )
 
 
 def _spec(**fields: Any) -> JobSpec:

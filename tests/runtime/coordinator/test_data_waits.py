@@ -25,7 +25,7 @@ def waits_for_half_an_hour(scene: Scene, rank: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "deadline_s"), [({}, 10.0), ({"script": ["train.py"]}, 30.0)], ids=str
+    ("fields", "deadline_s"), [({}, 10.0), ({"script": "python train.py"}, 30.0)], ids=str
 )
 def test_the_time_to_a_hang_counts_from_the_end_of_a_wait(
     fields: dict[str, Any], deadline_s: float

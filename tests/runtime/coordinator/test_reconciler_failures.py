@@ -317,7 +317,7 @@ def test_a_rank_that_hangs_is_named_and_the_others_go_on() -> None:
     failed = failure(scene, after_s=1.5)
     assert failed.reason == (
         "generation 1: worker 1 on node b hangs: no rank completed a step for 20.5 s, "
-        "and it was not waiting for the others"
+        "and it was not waiting for the others; to change the limit, set hang_limit_s"
     )
     assert (failed.cause.kind, failed.cause.pid, failed.collateral) == (FailureKind.HANG, 101, (0,))
 
