@@ -24,7 +24,7 @@ class Arrangement:
 
     Args:
         spared: paths that stay as they are on disk.
-        is_committed: whether the ledger's newest version is, so that its files need not be set aside here.
+        in_log: files that need not be set aside here, since the log has them or has seen them replaced.
     """
 
     def __init__(
@@ -34,10 +34,10 @@ class Arrangement:
         entries: Entries,
         *,
         spared: Collection[str],
-        is_committed: bool,
+        in_log: Entries,
     ) -> None:
         self._site, self._ledger, self._entries = site, ledger, entries
-        self._spared, self._is_committed = spared, is_committed
+        self._spared, self._in_log = spared, in_log
         files = {path for path, entry in entries.items() if not entry.is_directory}
         code = {path: one for path, one in site.code.items() if files.isdisjoint(parents_of(path))}
         self._wanted = without_clashes(code | entries)
@@ -78,7 +78,7 @@ class Arrangement:
         if known and known == wanted:
             self.settled[path] = stamp
             return False
-        is_elsewhere = known and (self._is_committed or known in (shipped, ledger.base.get(path)))
+        is_elsewhere = known and known in (shipped, self._in_log.get(path))
         if is_elsewhere or (wanted and has_contents(site.run.files / path, wanted)):
             (site.run.files / path).unlink()
         else:
@@ -116,15 +116,12 @@ class Arrangement:
 
     def _date_directories(self, touched: list[str], shipped_ns: int) -> None:
         """Last, since making a file changes the time of its directory. Those with spared files have theirs."""
-        root, spared = (
-            self._site.run.files,
-            {one for path in self._spared for one in parents_of(path)},
-        )
-        for path in (
-            {one for path in touched for one in parents_of(path)} - spared - self._entries.keys()
-        ):
-            if shipped_ns and not any(one.startswith(f"{path}/") for one in self._entries):
-                _date(root / path, shipped_ns)
+        root = self._site.run.files
+        spared = {one for path in self._spared for one in parents_of(path)}
+        changed = {one for path in touched for one in parents_of(path)}
+        written = {one for path in self._entries for one in (path, *parents_of(path))}
+        for path in changed - spared - written if shipped_ns else ():
+            _date(root / path, shipped_ns)
         for path, entry in self._entries.items():
             if entry.is_directory and path not in spared and path not in self._spared:
                 _date(root / path, entry.modified_ns)

@@ -105,13 +105,14 @@ class Boundaries:
     def gather(self) -> Ranks:
         """Once one is held, wait for the others."""
         ends_s = time.monotonic() + ARRIVAL_S
-        while any(0 < one.hold_at <= one.waits_at for one in (ranks := self.read()).training):
-            if ranks.are_held or time.monotonic() >= ends_s:
-                break
+        while True:
+            ranks = self.read()
+            has_begun = any(0 < one.hold_at <= one.waits_at for one in ranks.training)
+            if ranks.are_held or not has_begun or time.monotonic() >= ends_s:
+                return ranks
             if any(one.steps > one.hold_at > 0 for one in ranks.training):  # it heard too late
                 self.ask(ranks)
             time.sleep(LOOK_S)
-        return ranks
 
     def prolong(self, ranks: Ranks, by_s: float) -> None:
         for one in ranks.training:

@@ -124,14 +124,16 @@ class Finder:
             if ledger.closed.get(path) == stamp:
                 ledger.opened.pop(path, None)
                 continue
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                with Held(self._scanner.root / path) as file:
-                    if file.freeze():
-                        closed[path] = file.stamp
-                    elif self._begins_to_stand(path, file, changes, ranks):
-                        changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
-                    else:
-                        changes.open.add(path)
+            with (
+                contextlib.suppress(FileNotFoundError, NotADirectoryError),
+                Held(self._scanner.root / path) as file,
+            ):
+                if file.freeze():
+                    closed[path] = file.stamp
+                elif self._begins_to_stand(path, file, changes, ranks):
+                    changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
+                else:
+                    changes.open.add(path)
         # A process that is killed closes its files like one that is done with them.
         if closed and writers.are_well():
             ledger.closed |= closed

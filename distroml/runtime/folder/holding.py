@@ -56,9 +56,12 @@ class Held:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self.descriptor < 0:
+            return
         with contextlib.suppress(OSError):  # a child that is being started has the descriptor too
             fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-        os.close(self.descriptor)
+        descriptor, self.descriptor = self.descriptor, -1
+        os.close(descriptor)
 
     def freeze(self, patience_s: float = 0.0) -> bool:
         """Keep writers out from now on; False if one has the file open for longer than

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from distroml.model import Basis, Moment
 from distroml.runtime.folder import saves
+from distroml.runtime.folder.agreement import fallback_in
 from distroml.runtime.folder.boundaries import Boundaries, Ranks
 from distroml.runtime.folder.capturing import Capturer
 from distroml.runtime.folder.changes import Changes, Finder
@@ -247,14 +248,12 @@ class Keeper:
                 return Left(changes, known.get(since_ns, ledger.accepted))
         save = changes.save_since(since_ns)
         first_ns = min((one.modified_ns for one in save if one.modified_ns), default=0)
-        if scripts is Scripts.STOPPED and self._writers.chose_to_write(first_ns):
-            if all(self.finder.is_complete(path) is not False for path in changes.written):
-                return Left(
-                    changes, Basis.END
-                )  # a save in answer to a stop may be unlike all before
         torn = self.finder.torn(changes, since_ns)
         if scripts is Scripts.STOPPED:
             torn = [path for path in torn if self.finder.is_complete(path) is False]
+            # A save in answer to a stop may be unlike all before.
+            if not torn and self._writers.chose_to_write(first_ns):
+                return Left(changes, Basis.END)
         is_repeated = saves.is_repeated(save, ledger.saves)
         doubt = f"{min(torn)} was being written" if torn else self._doubt(changes, ranks, since_ns)
         is_first = (
@@ -287,6 +286,20 @@ class Keeper:
         )
         self._ledger.revision += 1
         return True
+
+    def withdraw_presumed(self) -> None:
+        """A save was cut short. A version that no step has followed may be its first half."""
+        ledger = self._ledger
+        at = len(ledger.versions) - 1
+        if ledger.versions[at].moment.last_step:
+            newest = ledger.entries
+            ledger.versions = ledger.versions[: fallback_in(ledger.moments, at) + 1]
+            ledger.settled = {
+                path: stamp
+                for path, stamp in ledger.settled.items()
+                if newest.get(path) == ledger.entries.get(path)
+            }
+            ledger.revision += 1
 
     def _doubt(self, changes: Changes, ranks: Ranks, since_ns: int) -> str:
         if self._ledger.declares:

@@ -23,7 +23,7 @@ from distroml.runtime.folder.notices import say_of, say_set_aside
 from distroml.runtime.folder.publishing import offer_of
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.union import Entries, parents_of
-from distroml.runtime.folder.writers import runs
+from distroml.runtime.folder.writers import Scripts, runs
 from distroml.trees import Tree
 
 _FAILED = "the script failed at its start, and the newest ones may be half a save"
@@ -57,9 +57,12 @@ class Restorer:
         """Find out whether the last scripts ended in the middle of a save."""
         if self._ledger.scripts:
             writers = self._site.writers(self._ledger)
-            self._left, self._is_listed = self._keeper.assess(writers.ending()), True
+            scripts = writers.ending()
+            self._left, self._is_listed = self._keeper.assess(scripts), True
             if self._has_survivors:
                 self._left = self._without_torn(self._left)
+            elif self._left.doubt and scripts is Scripts.KILLED:
+                self._keeper.withdraw_presumed()
 
     def go_on_alone(self) -> bool:
         """If this node has all ranks and had them before, nobody knows more: go on without copying or committing anything."""
@@ -89,7 +92,7 @@ class Restorer:
         if not stays:
             self._mark_assessed()
         try:
-            set_aside = fetching(lambda: self._arrange(entries, spared), lambda: self._fetch(0))
+            set_aside = fetching(lambda: self._arrange(entries, spared, {}), lambda: self._fetch(0))
         except MissingBlob:
             return False
         self._say(set_aside, _FAILED if falls_back else left.doubt)
@@ -168,7 +171,8 @@ class Restorer:
         self._adopt(folder, entries, is_inherited=is_inherited)
         if is_inherited:
             entries = self._without_shipped(entries)
-        set_aside = self._arrange(entries, self._spared(entries))
+        in_log = ledger.entries if ledger.committed == ledger.revision else ledger.base
+        set_aside = self._arrange(entries, self._spared(entries), in_log)
         ledger.set_aside |= taken
         set_aside += [path.split("/", 2)[2] for path in taken if self._join.node_rank == 0]
         doubt = self._left.doubt if self._left else ""
@@ -237,15 +241,14 @@ class Restorer:
         )
         return set(changes.ongoing) if is_chosen and not changes.has_save else set()
 
-    def _arrange(self, entries: Entries, spared: Collection[str]) -> list[str]:
+    def _arrange(self, entries: Entries, spared: Collection[str], in_log: Entries) -> list[str]:
         """Returns the paths of what was set aside."""
         site, ledger = self._site, self._ledger
         listing = (
             self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
         )
         self._is_listed = False
-        is_committed = ledger.committed == ledger.revision
-        arrangement = Arrangement(site, ledger, entries, spared=spared, is_committed=is_committed)
+        arrangement = Arrangement(site, ledger, entries, spared=spared, in_log=in_log)
         try:
             arrangement.make(listing, self._check)
         except MissingBlob:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from distroml.runtime.control import console
-from distroml.runtime.folder import watching
+from distroml.runtime.folder import keeper, watching
 from tests.runtime.folder.world import World
 
 
@@ -15,6 +15,7 @@ from tests.runtime.folder.world import World
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     for pause in ("COMMIT_EVERY_S", "IDLE_LOOK_S", "RETRY_S"):
         monkeypatch.setattr(watching, pause, 0.05)
+    monkeypatch.setattr(keeper, "EVERY_S", 0.05)
     with contextlib.closing(World(tmp_path)) as made:
         yield made
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 
 import pytest
@@ -20,6 +21,10 @@ def test_all_ranks_read_what_rank_0_saved_last(world: World) -> None:
     for step, nodes in enumerate(("aab", "bac", "cb", "c", "c", "ac")):
         files = {"state.json": f'{{"step": {step}}}'}
         ranks[0].write(files)
+        if {rank.plan.node for rank in ranks} - set(
+            nodes
+        ):  # or it might have had a share in the save
+            world.until_committed(files, training=True)
         ranks = world.restart(nodes)
         assert [(rank.files, rank.folder.saved) for rank in ranks] == [(files, True)] * len(nodes)
 
@@ -35,20 +40,58 @@ def test_of_a_file_that_each_node_writes_all_get_the_newest_whole_one(world: Wor
 @pytest.mark.parametrize("lost", ["a", "b"])
 @pytest.mark.parametrize("steps", [(), (10,)], ids=["first", "second"])
 def test_a_checkpoint_without_the_shard_of_a_lost_node_is_not_seen(
-    world: World, lost: str, steps: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+    world: World, lost: str, steps: tuple[int, ...]
 ) -> None:
-    monkeypatch.setattr("distroml.runtime.folder.keeper.ANNOUNCED_S", 0 if steps else 600)
     ranks, whole = world.start("ab"), {}
     for step in steps:
         for number, rank in enumerate(ranks):
-            world.save(rank, shard(step, number))
+            rank.write(shard(step, number))
             whole |= shard(step, number)
+        world.until_committed(whole, training=True)
     left = 1 - "ab".index(lost)
-    world.save(ranks[left], shard(20, left))
+    world.copies[lost].cut_off = True
+    for number, rank in enumerate(ranks):
+        rank.write(shard(20, number))
+    until(
+        lambda: world.step() or shard(20, left).keys() <= ranks[left].ledger.entries.keys(),
+        "a shard",
+    )
     ranks[left].do("shutil.rmtree('out/checkpoint-10', ignore_errors=True)")
     for rank in world.restart("ab".replace(lost, "c")):
         assert rank.files == whole
         assert not (rank.folder.path / "out/checkpoint-20").exists()
+    until(
+        lambda: any("checkpoint-20" in path for path in world.set_aside),
+        "the shard to be set aside",
+    )
+
+
+def test_files_that_nodes_rewrite_in_each_step_are_of_one_step(world: World) -> None:
+    ranks = world.start("ab")
+    for step in itertools.count(1):
+        for number, rank in enumerate(ranks):
+            rank.write({f"rank{number}": str(step)})
+        world.step()
+        if int(world.committed.get("rank0", 0)) > 20:
+            break
+    first, second = world.restart("ac")
+    assert first.files == second.files
+    assert int(first.files["rank0"]) == int(first.files["rank1"]) > 20
+
+
+def test_a_save_that_a_living_node_had_yet_to_begin_is_taken_back_on_the_other(
+    world: World,
+) -> None:
+    first, second = world.start("ab")
+    first.write({"rank0.json": "1"})
+    second.write({"rank1.json": "1"})
+    world.until_committed(whole := {"rank0.json": "1", "rank1.json": "1"}, training=True)
+    first.write({"rank0.json": "2"})
+    until(
+        lambda: len(first.ledger.moments) > 1 and first.ledger.moments[-1].basis == "pattern",
+        "a look",
+    )
+    assert [rank.files for rank in world.restart("ab")] == [whole] * 2
 
 
 def test_what_one_node_deletes_does_not_come_back_from_another(world: World) -> None:
@@ -115,7 +158,7 @@ def test_the_directory_of_an_ended_run_goes_unless_it_has_the_only_copy(
 def test_saves_that_a_failing_store_never_got_are_set_aside_at_a_restart(world: World) -> None:
     rank, _ = world.start("ab")
     world.copies["a"].cut_off = True
-    rank.write({"ckpt.pt": "1"})
+    rank.do("write('ckpt.pt', '1'); saved()")
     until(lambda: "ckpt.pt" in rank.ledger.entries, "the save to count")
     rank, _ = world.restart("ab")
-    assert (rank.run.set_aside / "ckpt.pt").read_text() == "1"
+    assert (rank.run.set_aside / "1/a/ckpt.pt").read_text() == "1"

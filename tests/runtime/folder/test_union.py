@@ -8,7 +8,8 @@ import pytest
 
 from distroml.model import FolderPart, KeptFolder
 from distroml.runtime.folder.names import numbered
-from distroml.runtime.folder.union import by_path, incomplete, union, without, without_deleted
+from distroml.runtime.folder.older_parts import incomplete, without, without_deleted
+from distroml.runtime.folder.union import as_listed, by_path
 from distroml.trees import Entry, Tree, name_of, tree_of
 
 
@@ -26,7 +27,7 @@ def kept(a: str, b: str, **of_b: Any) -> tuple[KeptFolder, dict[str, Tree]]:
 
 
 def test_what_counts_where_nodes_write_the_same_path() -> None:
-    tree = union(*kept("ckpt.pt train.log out/x", "ckpt.pt train.log out"))
+    tree = as_listed(*kept("ckpt.pt train.log out/x", "ckpt.pt train.log out"))
     assert {one.path: one.blob for one in tree.entries} == {
         "ckpt.pt": "b",
         "train.log": "a",
@@ -51,7 +52,7 @@ def test_which_checkpoints_lack_a_node(a: str, b: str, of_b: dict[str, Any], dro
 
 
 def test_what_named_a_dropped_checkpoint_names_the_one_before() -> None:
-    entries = by_path(union(*kept("out/step1/m out/step2/m", "")))
+    entries = by_path(as_listed(*kept("out/step1/m out/step2/m", "")))
     entries["out/latest"] = Entry(path="out/latest", blob=name_of(b"step2"))
     entries["out/last"] = Entry(path="out/last", link="step2")
     left, contents = without(entries, [numbered("out/step2")])
@@ -65,4 +66,4 @@ def test_what_named_a_dropped_checkpoint_names_the_one_before() -> None:
 
 def test_a_deleted_checkpoint_comes_back_only_as_the_last_resort() -> None:
     folder, trees = kept("step1/r step2/r", "step1/m step2/m", deleted=("step1", "step2"))
-    assert set(without_deleted(by_path(union(folder, trees)), folder)) == {"step2/m", "step2/r"}
+    assert set(without_deleted(by_path(as_listed(folder, trees)), folder)) == {"step2/m", "step2/r"}

@@ -23,15 +23,21 @@ from distroml.runtime.control.messages import Arrive, Released
 from distroml.runtime.control.supply import Supply
 from distroml.runtime.folder.layout import RunDirectory
 from distroml.runtime.folder.ledger import Ledger, load
+from distroml.runtime.folder.restoring import Restart
 from distroml.runtime.folder.service import FolderService
-from distroml.runtime.folder.union import union
+from distroml.runtime.folder.union import as_listed
 from distroml.runtime.folder.working import Folder
-from distroml.trees import Entry, Tree, tree_of
+from distroml.runtime.script import inside
+from distroml.trees import SET_ASIDE, Entry, Tree, tree_of
 from tests.builders import Log, fail, form, members, node, submit
 
 LIMIT_S = 60.0
 SCRIPT = """
-import os, shutil, sys, threading, time
+import importlib, mmap, os, queue, shutil, sys, threading, time, types
+sys.modules["inside"] = inside = types.ModuleType("inside")
+inside.__path__ = [sys.argv[1]]
+boundaries = importlib.import_module("inside.boundaries").Boundaries(sys.argv[2])
+step, saved = boundaries.pass_one, boundaries.declare
 left_open = []
 def begin(path, text, mode="w"):
     os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
@@ -43,8 +49,8 @@ def write(path, text, mode="w"):
     left_open.pop().close()
 def forever(save, pause_s):
     def loop():
-        for step in range(1, 10**9):
-            save(step)
+        for number in range(1, 10**9):
+            save(number)
             time.sleep(pause_s)
     threading.Thread(target=loop, daemon=True).start()
 for line in sys.stdin:
@@ -114,18 +120,19 @@ class Rank:
         self.meetings.join(self.join.generation)
         self.folder = Folder(self.plan, self)
         self.run = RunDirectory(Path(self.plan.run_dir))
-        self.stepped_s: float | None = None
+        program = Path(self.plan.run_dir, "programs", str(rank))
+        program.mkdir(parents=True, exist_ok=True)
         self.script = subprocess.Popen(
-            [sys.executable, "-SI", "-c", SCRIPT],
+            [sys.executable, "-SI", "-c", SCRIPT, *inside.__path__, program],
             cwd=self.folder.path,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
         )
 
-    def start(self) -> None:
-        self.folder.prepare(self.join, bounded())
-        self.folder.watch(self.join, self.script.pid, lambda: self.stepped_s)
+    def start(self, restart: Restart) -> None:
+        self.folder.prepare(self.join, bounded(), restart)
+        self.folder.watch(self.join, self.script.pid)
 
     def do(self, *lines: str) -> None:
         for line in lines:
@@ -200,32 +207,48 @@ class World:
         self.log.ok(submit(script="train.py", **fields))
         return self.restart(nodes)
 
-    def restart(self, nodes: str) -> list[Rank]:
-        """Kill all scripts, and begin the next generation with new workers."""
-        self._kill()
+    def restart(
+        self, nodes: str, *, failed_at_start: bool = False, survivors: tuple[int, ...] = ()
+    ) -> list[Rank]:
+        """Kill the scripts but for those of these ranks, and begin the next generation with new workers."""
+        stayed = {rank: self.ranks[rank].script for rank in survivors}
+        self._kill(but_for=survivors)
         with self._lock:
             if before := self.log.job().generation_number:
                 self.log.ok(fail("job-1", before))
             self.log.ok(form("job-1", before + 1, members(*nodes)))
         self.ranks = [Rank(self, name, rank) for rank, name in enumerate(nodes)]
+        for rank, script in stayed.items():
+            self.ranks[rank].kill()
+            self.ranks[rank].script = script
+        restart = Restart({nodes[rank] for rank in survivors}, failed_at_start)
         with ThreadPoolExecutor(len(nodes)) as pool:
-            list(pool.map(Rank.start, self.ranks))
+            list(pool.map(lambda rank: rank.start(restart), self.ranks))
         return self.ranks
 
     @property
     def committed(self) -> dict[str, str]:
-        if (folder := self.log.job().folder) is None:
-            return {}
-        tree = union(folder, {name: self.durable.read_tree(name) for name in folder.trees})
         return {
-            entry.path: entry.link or self.durable.path(entry.blob).read_text()
-            for entry in tree.entries
+            path: text for path, text in self._listed().items() if not path.startswith(SET_ASIDE)
         }
+
+    @property
+    def set_aside(self) -> dict[str, str]:
+        """By generation, node and path."""
+        found = self._listed().items()
+        return {path.partition("/")[2]: text for path, text in found if path.startswith(SET_ASIDE)}
+
+    def step(self) -> None:
+        """All ranks together."""
+        for rank in self.ranks:
+            rank.script.stdin.write(b"step()\n")
+        for rank in self.ranks:
+            assert rank.script.stdout.readline()
 
     def until_committed(self, files: dict[str, str], *, training: bool = False) -> None:
         def holds() -> bool:
-            for rank in self.ranks if training else ():
-                rank.stepped_s = time.monotonic()
+            if training:
+                self.step()
             return files.items() <= self.committed.items()
 
         until(holds, f"the commit of {list(files)}")
@@ -234,6 +257,16 @@ class World:
         """Write files, and make steps until they are committed."""
         rank.write(files)
         self.until_committed(files, training=True)
+
+    def _listed(self) -> dict[str, str]:
+        job = self.log.job()
+        if job.folder is None:
+            return {}
+        trees = {name: self.durable.read_tree(name) for name in job.folder.trees}
+        return {
+            entry.path: entry.link or self.durable.path(entry.blob).read_text()
+            for entry in as_listed(job.folder, trees, has_ended=job.terminal).entries
+        }
 
     def arrive(self, arrival: Arrive) -> None:
         with self._lock:
@@ -248,7 +281,8 @@ class World:
         with self._lock:
             return self.log(command).outcome
 
-    def _kill(self) -> None:
-        for rank in self.ranks:
-            rank.kill()
+    def _kill(self, but_for: tuple[int, ...] = ()) -> None:
+        for number, rank in enumerate(self.ranks):
+            if number not in but_for:
+                rank.kill()
             rank.folder.pause()

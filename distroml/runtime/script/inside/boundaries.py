@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .saving_threads import SavingThreads
 
 LOOK_S = 0.0005
+MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
 
@@ -52,6 +53,10 @@ class Boundaries:
     def declare(self) -> None:
         """Return when the worker has noted the files as they are."""
         fields, ends_s = self._own_fields(), time.monotonic() + DECLARATION_S
+        # Until the clock of files has ticked, what was written before could not be told from what follows.
+        now_ns = time.time_ns()
+        while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
+            time.sleep(LOOK_S)
         fields[line.DECLARED_NS] = time.clock_gettime_ns(line.FILE_CLOCK)
         fields[line.DECLARED] += 1
         if self._ring():
