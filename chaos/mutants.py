@@ -279,8 +279,8 @@ MUTANTS: tuple[Mutant, ...] = (
         edits=(
             Edit(
                 module="distroml.runtime.folder.restoring",
-                old="class Restorer:",
-                new="def remove(path: object) -> None: ...\nclass Restorer:",
+                old="self._keeper.assess(scripts)",
+                new='self._keeper.assess(scripts)._replace(doubt="")',
             ),
         ),
         caught_by=("saves",),

@@ -6,7 +6,6 @@ of the others break within milliseconds, so most evidence is *echo*; the cause i
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerFailure, WorkerPhase
+from distroml.runtime.control.error_text import is_echo
 from distroml.runtime.coordinator.facts import (
     Facts,
     ReconcilerSettings,
@@ -35,12 +35,6 @@ STILL_S = 2.0
 """Ranks that advanced within this time count as training."""
 MAX_REASON_BYTES = 500
 """Together well under ``commands.MAX_ENTRY_BYTES``."""
-
-_ECHO = re.compile(
-    r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed",
-    re.IGNORECASE,
-)
-"""Errors that a rank reports when a peer has ended, without recognising them as an echo."""
 
 
 class Evidence(Struct, frozen=True, kw_only=True):
@@ -315,7 +309,7 @@ def _is_echo(fact: WorkerFact) -> bool:
         return fact.phase is WorkerPhase.PARKED and not fact.bereft and fact.exit_code is None
     if failure.kind in CHECKPOINT_ERRORS:
         return False
-    return failure.collateral or _ECHO.search(failure.error) is not None
+    return failure.collateral or is_echo(failure.error)
 
 
 def _of_node(scene: _Scene, member: Member, gone: GoneNode, fact: WorkerFact | None) -> Evidence:

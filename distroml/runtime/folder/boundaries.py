@@ -13,16 +13,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from distroml.runtime.script.inside import line
-
 ARRIVAL_S = 1.0
 """How long a process waits at a boundary for the others of its node, and for the worker."""
 LOOK_S = 0.0005
-_FIELDS: Final = struct.Struct(f"{line.FIELD_COUNT}q")
 
 
 class Process(NamedTuple):
-    """What one process has said."""
+    """What one process has said: after its pid, the 64-bit numbers of its file, of which the worker writes the last three."""
 
     pid: int
     steps: int
@@ -40,6 +37,10 @@ class Process(NamedTuple):
     """The step from which on it is to wait, for at most ``hold_ns``; 0: none."""
     hold_ns: int
     answered: int
+
+
+_NAMES: Final = Process._fields[1:]
+_FIELDS: Final = struct.Struct(f"{len(_NAMES)}q")
 
 
 class Ranks(NamedTuple):
@@ -100,7 +101,7 @@ class Boundaries:
         most = max(one.steps for one in ranks.training)
         for one in ranks.training:
             after = most if most - ranks.steps <= 1 else one.steps
-            self._write(one, line.HOLD_AT, (after // stride + 1) * stride, int(ARRIVAL_S * 1e9))
+            self._write(one, hold_ns=int(ARRIVAL_S * 1e9), hold_at=(after // stride + 1) * stride)
 
     def gather(self) -> Ranks:
         """Once one is held, wait for the others."""
@@ -116,13 +117,13 @@ class Boundaries:
 
     def prolong(self, ranks: Ranks, by_s: float) -> None:
         for one in ranks.training:
-            self._write(one, line.HOLD_NS, int((ARRIVAL_S + by_s) * 1e9))
+            self._write(one, hold_ns=int((ARRIVAL_S + by_s) * 1e9))
 
     def release(self, ranks: Ranks) -> None:
         """Let all go on, also those that had declared a save when ``ranks`` was read."""
         for one in ranks.processes:
             if one.hold_at or one.declared > one.answered:
-                self._write(one, line.HOLD_AT, 0, 0, one.declared)
+                self._write(one, hold_at=0, answered=one.declared)
 
     def forget(self, ended: Iterable[Process]) -> None:
         for one in ended:
@@ -131,11 +132,11 @@ class Boundaries:
     def reset(self, survivors: Iterable[Process]) -> None:
         """They count from the start of the generation that begins, as new processes do."""
         for one in survivors:
-            self._write(one, 0, *[0] * line.FIELD_COUNT)
+            self._write(one, **dict.fromkeys(_NAMES, 0))
 
-    def _write(self, process: Process, field: int, *values: int) -> None:
+    def _write(self, process: Process, **values: int) -> None:
+        """In the order given."""
         path = self._directory / str(process.pid)
         with contextlib.suppress(OSError), path.open("r+b", 0) as file:
-            # The last first: a process that sees the step to wait at must see how long to wait.
-            for at, value in reversed(list(enumerate(values, field))):
-                os.pwrite(file.fileno(), struct.pack("q", value), 8 * at)
+            for name, value in values.items():
+                os.pwrite(file.fileno(), struct.pack("q", value), 8 * _NAMES.index(name))

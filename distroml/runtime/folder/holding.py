@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 from distroml.host.mount_point import mount_point_of
 from distroml.runtime.folder.scanning import Stamp, stamp_of
-from distroml.runtime.script.inside.line import FILE_CLOCK
 
 RETRY_S = 0.001
+CLOCK_REALTIME_COARSE = 5
 
 
 class Holder(NamedTuple):
@@ -35,7 +35,7 @@ class Holder(NamedTuple):
 
 def file_time_ns() -> int:
     """No file that is changed from now on gets an earlier time."""
-    return time.clock_gettime_ns(FILE_CLOCK)
+    return time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
 
 
 class Held:
