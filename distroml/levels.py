@@ -40,7 +40,7 @@ BROUGHT: Final[dict[int, str]] = {
     6: "strategies other than data_parallel, and compression of gradients",
     7: "registered datasets, and logical shards that stay with their ranks",
     8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
-    "limit, and jobs that follow or continue another",
+    "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -83,6 +83,7 @@ COMMANDS: Final[dict[str, int]] = {
     "FinishDatasetTask": 7,
     "FailDatasetTask": 7,
     "RemoveDataset": 7,
+    "ExecInJob": 8,
 }
 """Commands that are newer than the first level."""
 
@@ -173,6 +174,7 @@ FIELDS: Final[dict[str, int]] = {
     "FolderPart.inherited_ns": 8,
     "KeptFolder.set_aside": 8,
     "CommitFolder.set_aside": 8,
+    "Cause.stacks": 8,
     "Resources.one_node": 8,
     "JobSpec.hang_limit_s": 8,
     "JobSpec.after": 8,

@@ -6,26 +6,45 @@ from collections.abc import Iterable, Sequence
 
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import find_job
+from distroml.cli.stacks import print_stacks
 from distroml.cli.terminal import log_line, say
 from distroml.client import AsyncClient, Json
+from distroml.errors import NotFound
 
 PHASES = ("detect", "decide", "abort", "rendezvous", "restore", "first_step", "total")
 _NUMBERS = ("STEPS LOST", *(f"{phase.upper().replace('_', ' ')} ms" for phase in PHASES))
 COLUMNS = ("#", "GENERATION", "REASON", "STATE FROM", *_NUMBERS)
 
 
-def incidents(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """List a job's failures and recoveries."""
+def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -> int:
+    """List a job's failures and recoveries, with the stacks of its last hang.
+
+    Args:
+        stacks: show only the stacks of the incident with this number.
+    """
 
     async def work(client: AsyncClient) -> Json:
         return await client.incidents((await find_job(client, job_id))["job_id"])
 
     page = ctx.run(work)
+    hangs = {
+        row["number"]: taken
+        for row in page["incidents"]
+        if (taken := (row.get("cause") or {}).get("stacks"))
+    }
+    if stacks is not None and stacks not in hangs:
+        others = f"these have: {', '.join(map(str, hangs))}" if hangs else "only hangs have them"
+        raise NotFound(f"Job {page['job_id']} has no incident {stacks} with stacks; {others}.")
     if ctx.json:
-        print_json(page)
+        print_json(page if stacks is None else hangs[stacks])
+    elif stacks is not None:
+        _print_hang(stacks, hangs[stacks])
     else:
         print_incidents(page["incidents"])
         _print_first_error(page["incidents"])
+        if hangs:
+            say()
+            _print_hang(max(hangs), hangs[max(hangs)])
     return 0
 
 
@@ -47,6 +66,11 @@ def print_incidents(rows: Iterable[Json]) -> None:
         empty="Nothing failed.",
         right=("#", *_NUMBERS),
     )
+
+
+def _print_hang(number: int, taken: Json) -> None:
+    say(f"Incident {number}, the stacks before the ranks were ended (most recent call last):")
+    print_stacks(taken)
 
 
 def _print_first_error(rows: Sequence[Json]) -> None:

@@ -84,6 +84,8 @@ _GROUPS = {
         "watch:watch": "Watch a job until it is finished.",
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
+        "stacks:stacks": "Show where the ranks of a job are in their Python code.",
+        "execute:exec": "Run a command in a job's directory and environment.",
         "webhooks:webhook": "Have other programs told when jobs end or recover.",
     },
     "Data": {
@@ -223,14 +225,18 @@ def _wrong_usage(error: CycloptsError, tokens: Sequence[str]) -> str:
         )
     if "submit" in tokens and "--" not in tokens and any(token.endswith(".py") for token in tokens):
         return f"{error} A command goes after --, as in 'distroml submit -- python train.py'."
+    if _command_of(tokens) == "exec" and "--" not in tokens:
+        return f"{error} A command goes after --, as in 'distroml exec ID -- ls -l'."
     return f"{error} See 'distroml --help'."
 
 
 def _with_script(tokens: Sequence[str]) -> Sequence[str]:
-    """``submit -- COMMAND`` as ``submit --script=COMMAND``, so that a script's own --help, --json or - is not taken for ours."""
+    """``submit -- COMMAND`` as ``submit --script=COMMAND``, so that a script's own --help, --json or - is not taken for ours. The same for ``exec``."""
     at = tokens.index("--") if "--" in tokens else 0
     ours, words = tokens[:at], list(tokens[at + 1 :])
-    if {"submit", "slurm"}.isdisjoint(ours) or not words:
+    if _command_of(ours) == "exec":
+        return [*ours, f"--command={shlex.join(words)}"]
+    if {"submit", "resubmit", "slurm"}.isdisjoint(ours) or not words:
         return tokens
     from distroml.cli.specfile import is_spec_file
     from distroml.client.submission import words_of
@@ -240,6 +246,12 @@ def _with_script(tokens: Sequence[str]) -> Sequence[str]:
     if words and is_spec_file(words[0]):
         return tokens
     return [*ours, f"--script={shlex.join(words)}"]
+
+
+def _command_of(tokens: Sequence[str]) -> str:
+    """The first word that names a command; a job may have such a name too."""
+    names = {target.partition(":")[2] for commands in _GROUPS.values() for target in commands}
+    return next((token for token in tokens if token in names), "")
 
 
 def _discard(*streams: TextIO) -> None:

@@ -20,6 +20,7 @@ from distroml.client.calls.checkpoints import CheckpointCalls
 from distroml.client.calls.cluster import ClusterCalls
 from distroml.client.calls.datasets import DatasetCalls
 from distroml.client.calls.experiments import ExperimentCalls
+from distroml.client.calls.inspection import InspectionCalls
 from distroml.client.calls.jobs import JobCalls
 from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
@@ -39,6 +40,7 @@ class AsyncClient(
     ClusterCalls,
     DatasetCalls,
     ExperimentCalls,
+    InspectionCalls,
     JobCalls,
     PausingCalls,
     ProjectCalls,

@@ -16,6 +16,7 @@ from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S, BlockingCheckpoint
 from distroml.client.calls.cluster import BlockingClusterCalls
 from distroml.client.calls.datasets import BlockingDatasetCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls
+from distroml.client.calls.inspection import BlockingInspectionCalls
 from distroml.client.calls.jobs import BlockingJobCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
@@ -38,6 +39,7 @@ class Client(
     BlockingClusterCalls,
     BlockingDatasetCalls,
     BlockingExperimentCalls,
+    BlockingInspectionCalls,
     BlockingJobCalls,
     BlockingPausingCalls,
     BlockingProjectCalls,

@@ -41,6 +41,7 @@ from distroml.commands.generations import (
     VacateGeneration,
 )
 from distroml.commands.housekeeping import HousekeepingCommand
+from distroml.commands.inspection import ExecInJob
 from distroml.commands.jobs import (
     CancelJob,
     JobCommand,
@@ -65,6 +66,7 @@ __all__ = [
     "CommitCheckpoint",
     "CommitFolder",
     "Entry",
+    "ExecInJob",
     "FailGeneration",
     "Failure",
     "FinishRun",
@@ -111,6 +113,7 @@ AnyCommand = (
     | WorkerGroupCommand
     | DatasetCommand
     | RecordTracking
+    | ExecInJob
 )
 
 

@@ -57,6 +57,7 @@ class Channel(enum.IntEnum):
     BLOBS = 7
     HEARTBEAT = 8
     CHUNKS = 9
+    INSPECTION = 10
 
 
 class Lane(enum.IntEnum):
@@ -76,6 +77,7 @@ LANE_OF: Final[dict[int, Lane]] = {
     Channel.BLOBS: Lane.BULK,
     Channel.HEARTBEAT: Lane.CONTROL,
     Channel.CHUNKS: Lane.BULK,
+    Channel.INSPECTION: Lane.BULK,
 }
 
 

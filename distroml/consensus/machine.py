@@ -24,6 +24,7 @@ from distroml.consensus.handlers import (
     folders,
     generations,
     housekeeping,
+    inspection,
     jobs,
     nodes,
     pausing,
@@ -165,4 +166,5 @@ _HANDLERS: Final[Handlers] = {
     **housekeeping.HANDLERS,
     **tracking.HANDLERS,
     **datasets.HANDLERS,
+    **inspection.HANDLERS,
 }

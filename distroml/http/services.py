@@ -33,6 +33,7 @@ from distroml.http.limits import HttpSettings
 from distroml.http.metrics.tally import Tally
 from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
+from distroml.model.stacks import Stacks
 from distroml.reports import NodeReport
 from distroml.runtime.archive.found import ArchivedRun, Points, Search
 from distroml.runtime.blobs.possession import Sender
@@ -41,6 +42,7 @@ from distroml.runtime.checkpoint.examination import FileCheck, Survey
 from distroml.runtime.checkpoint.manifest import Manifest
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
 from distroml.runtime.history.newest import Newest
+from distroml.runtime.inspection import wire
 from distroml.trees import Entry, Tree
 
 if TYPE_CHECKING:  # a node without slots may have no numpy
@@ -234,6 +236,16 @@ class Datasets(Protocol):
     async def preview(self, version: DatasetVersion, wanted: Wanted) -> Preview: ...
 
 
+class Inspection(Protocol):
+    """The processes of running jobs, on whichever node. What concerns a command raises ``Conflict``, ``NotFound`` and ``Unavailable``."""
+
+    async def stacks(self, job: Job) -> Stacks: ...
+    async def start_exec(self, node: str, request: wire.StartExec) -> None: ...
+    async def read_output(self, node: str, request: wire.ReadOutput) -> wire.Output: ...
+    async def write_input(self, node: str, request: wire.WriteInput) -> wire.Written: ...
+    async def end_exec(self, node: str, request: wire.EndExec) -> None: ...
+
+
 class Archive(Protocol):
     """The cluster's runs in the database. Raises ``Unavailable``."""
 
@@ -266,6 +278,8 @@ class Services(Protocol):
     def job_files(self) -> JobFiles: ...
     @property
     def datasets(self) -> Datasets: ...
+    @property
+    def inspection(self) -> Inspection: ...
     @property
     def archive(self) -> Archive | None: ...
     @property

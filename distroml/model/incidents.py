@@ -6,6 +6,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from distroml.model.stacks import Stacks
+
 
 class FailureKind(StrEnum):
     """Which signal told of a failure."""
@@ -53,6 +55,8 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     """Steps that the rank had completed when it reported an error."""
     traceback: str | None = None
     last_lines: tuple[str, ...] = ()
+    stacks: Stacks | None = None
+    """Of all ranks, before they were ended; only of a hang."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):

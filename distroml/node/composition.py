@@ -59,6 +59,7 @@ from distroml.runtime.coordinator.worker_versions import must_reserve
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.inspection.cluster import Inspection
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
 from distroml.runtime.tracking.service import TrackingService
@@ -218,6 +219,14 @@ class Composition:
                 propose=self.proposer.propose,
             ),
         )
+        self.inspection = Inspection(
+            config.name,
+            self.links,
+            relay=lambda: self.raft.leader,
+            state=lambda: self.replica.state,
+            workers=self.supervisor.workers,
+            control_path=self.supervisor.control_path,
+        )
         self.reporter = Reporter(
             node=config.name,
             incarnation=incarnation,
@@ -249,7 +258,7 @@ class Composition:
             may_decide=lambda: self.registration.done,
             is_deleting=lambda directory: self.collector.is_deleting(directory),
             clock=clock,
-            propose=self.proposer.propose,
+            propose=self.inspection.adding_stacks(self.proposer.propose),
             stores=stores,
             settings=CoordinatorSettings(
                 detector=detector_settings(settings),
@@ -296,6 +305,7 @@ class Composition:
                 copies=self.copies,
                 blobs=self.blobs,
                 datasets=self.datasets,
+                inspection=self.inspection,
                 reporter=self.reporter,
                 barriers=self.barriers,
                 heartbeats=self.heartbeats,
@@ -331,6 +341,7 @@ class Composition:
         self.links.subscribe(Channel.REPORT, self._take_report)
         self.links.subscribe(Channel.BARRIER, self.barriers.on_frame)
         self.links.subscribe(Channel.HEARTBEAT, self.heartbeats.on_frame)
+        self.links.subscribe(Channel.INSPECTION, self.inspection.on_frame)
         self.links.on_link(self._on_link)
         self.replica.listen(self.proposer.on_applied)
         self.replica.listen(self.services.events.applied)

@@ -103,6 +103,9 @@ class Node(Composition):
         with directory_errors(self.config):
             await self.supervisor.start(warm=self.config.slots > 0)
         stack.push_async_callback(self.supervisor.stop)
+        with directory_errors(self.config):
+            await self.inspection.start()
+        stack.push_async_callback(self.inspection.stop)
         stack.callback(self.barriers.close)
         if self.config.listen is not None and self.config.slots > 0:
             self.doors.start()

@@ -24,6 +24,7 @@ from distroml.runtime.coordinator.loop import Coordinator
 from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.inspection.cluster import Inspection
 from distroml.runtime.notifications.notifier import Notifier
 from distroml.runtime.replicas.copies import Copies
 from distroml.runtime.worker_groups.heartbeats import Heartbeats
@@ -54,6 +55,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     copies: Copies
     blobs: Blobs
     datasets: NodeDatasets
+    inspection: Inspection
     reporter: Reporter
     barriers: BarrierWire
     heartbeats: Heartbeats

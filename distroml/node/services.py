@@ -47,6 +47,7 @@ class NodeServices:
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
         self.datasets = parts.datasets
+        self.inspection = parts.inspection
         chosen = parts.config.settings
         settings = HttpSettings(
             token_rate_per_s=chosen.token_rate_limit,

@@ -895,6 +895,7 @@ COMMANDS = st.one_of(
     st.builds(lambda level: c.RaiseLevel(level=level), st.integers(levels.FIRST, levels.NEWEST)),
     st.builds(commit_folder, _JOB, _GENERATION, _GENERATION, st.sampled_from("ab")),
     st.builds(lambda j: c.RemoveJob(job_id=j), _JOB),
+    st.builds(c.ExecInJob, job_id=_JOB, rank=st.integers(0, 2), by=st.none()),
     st.builds(lambda j, g: form(j, g, members("a", "b")), _JOB, _GENERATION),
     st.builds(lambda j, g: c.MarkRunning(job_id=j, generation=g, total_steps=9), _JOB, _GENERATION),
     st.builds(fail, _JOB, _GENERATION),

@@ -23,6 +23,7 @@ from tests.fuzz import (
     blob_targets,
     chunk_targets,
     dataset_targets,
+    inspection_targets,
     link_targets,
     log_targets,
     metric_targets,
@@ -46,6 +47,7 @@ TARGETS: Final[dict[str, Target]] = {
         blob_targets,
         metric_targets,
         chunk_targets,
+        inspection_targets,
         dataset_targets,
     )
     for target in module.TARGETS

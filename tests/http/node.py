@@ -49,6 +49,7 @@ from distroml.node.job_files import JobFiles
 from distroml.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
+from tests.http.inspection import Inspection
 
 WAIT_S = 20.0
 """Bound of every wait in these tests."""
@@ -182,6 +183,7 @@ class MemoryNode:
         self.uploads: Any = None
         self.archive: Any = None
         self.datasets: Any = None
+        self.inspection = Inspection()
         self.job_files = JobFiles(cast(Any, None))
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)

@@ -213,6 +213,15 @@ class Supervisor:
         """Process id of the warm forkserver, if it runs."""
         return self._spawner.pid
 
+    @property
+    def control_path(self) -> Path:
+        """The socket at which workers connect."""
+        return self._server.path
+
+    def workers(self) -> Iterable[LocalWorker]:
+        """All that are known here, also those that have ended."""
+        return self._workers.values()
+
     # --- level-triggered convergence ---
 
     def converge(self, state: ClusterState) -> None:

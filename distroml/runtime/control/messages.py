@@ -367,6 +367,20 @@ class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
     problem: str = ""
 
 
+class Exec(Struct, frozen=True, tag=True, kw_only=True):
+    """Start a command of ``distroml exec``, and say so with an ``ExecReply``."""
+
+    ticket: str
+    command: tuple[str, ...]
+
+
+class ExecReply(Struct, frozen=True):
+    """A line of JSON with which a worker opens a connection at ``exec_path``. The command's runner has it from then on."""
+
+    ticket: str
+    problem: str = ""
+
+
 ToWorker = (
     RendezvousKeys
     | Stop
@@ -379,6 +393,7 @@ ToWorker = (
     | Committed
     | CheckpointHere
     | FilesDone
+    | Exec
 )
 
 

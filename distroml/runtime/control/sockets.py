@@ -23,3 +23,8 @@ def socket_path(data_dir: Path, name: str = "agent") -> Path:
 def data_path(control_path: str | Path) -> Path:
     """Where it serves datasets: beside the socket of its workers, so that sandboxes show it, and no longer than that."""
     return Path(control_path).with_suffix(".data")
+
+
+def exec_path(control_path: str | Path) -> Path:
+    """Where workers connect the commands of ``distroml exec``; placed as ``data_path`` is."""
+    return Path(control_path).with_suffix(".exec")

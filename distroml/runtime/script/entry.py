@@ -19,6 +19,7 @@ from distroml.runtime.control.error_text import printed, summary_of, traceback_o
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, hello_of
 from distroml.runtime.control.messages import (
+    Exec,
     Failed,
     Finished,
     Hello,
@@ -28,6 +29,7 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
 )
 from distroml.runtime.script.alarm import Alarm
+from distroml.runtime.script.execs import start_exec
 from distroml.runtime.script.keeper import Keeper
 from distroml.runtime.script.membership import Left, Membership, Surroundings
 from distroml.runtime.script.orders import Orders
@@ -65,6 +67,7 @@ class ScriptWorker:
         self.plan = plan
         self._alarm = Alarm()
         self._membership: Membership | None = None
+        self._keeper: Keeper | None = None
         self._join = plan.join
         self._left_at: float | None = None
         self._own = Path(plan.run_dir) / "workers" / str(plan.worker)
@@ -92,7 +95,7 @@ class ScriptWorker:
         """
         adopt_orphans()
         self._own.mkdir(parents=True, exist_ok=True)
-        keeper = Keeper(self.plan, self.link)
+        self._keeper = keeper = Keeper(self.plan, self.link)
         around = Surroundings(
             self.plan, self.link, self._orders, self._alarm, keeper, self._relay, self._relayed
         )
@@ -117,6 +120,10 @@ class ScriptWorker:
         self._alarm.ring()
 
     def _take(self, message: ToWorker) -> None:
+        if isinstance(message, Exec):
+            launch = self._keeper.launch if self._keeper is not None else None
+            start_exec(message, self.plan.control_path, lambda: launch)
+            return
         self._relay.take(message)
         self._orders.take(message)
 

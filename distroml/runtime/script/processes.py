@@ -10,9 +10,13 @@ import contextlib
 import ctypes
 import os
 import signal
+import subprocess
+import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+
+from distroml.host.process_tree import descendants_of, read_proc, status_of
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -21,6 +25,8 @@ END_TIMEOUT_S = 30.0
 LOOK_S = 0.002
 
 _prctl = ctypes.CDLL(None).prctl
+_apart: set[int] = set()
+_apart_lock = threading.Lock()
 
 
 class StillThere(Exception):
@@ -39,13 +45,22 @@ def die_with_parent() -> None:
 
 def descendants(but_for: Iterable[int] = ()) -> list[int]:
     """All processes below this one, without those in ``but_for`` and what is below them."""
-    spared, children_of = set(but_for), _children_finder()
-    found, left = [], [os.getpid()]
-    while left:
-        children = [pid for pid in children_of(left.pop()) if pid not in spared]
-        found += children
-        left += children
-    return found
+    with _apart_lock:
+        return descendants_of(os.getpid(), {*but_for, *_apart})
+
+
+@contextlib.contextmanager
+def apart(spawn: Callable[[], subprocess.Popen[bytes]]) -> Iterator[None]:
+    """Start a child that is none of the script's, and wait for it on leaving. ``descendants`` leaves it out."""
+    with _apart_lock:
+        process = spawn()
+        _apart.add(process.pid)
+    try:
+        yield
+    finally:
+        process.wait()
+        with _apart_lock:
+            _apart.discard(process.pid)
 
 
 def send(pids: Iterable[int], number: int) -> None:
@@ -84,60 +99,29 @@ def end_all(but_for: Iterable[int] = ()) -> None:
 
 def processor_s(pids: Iterable[int]) -> float:
     """Processor time that these processes have used, with their children that have ended."""
-    ticks = sum(int(field) for pid in pids for field in _status(pid)[11:15])
+    ticks = sum(int(field) for pid in pids for field in status_of(pid)[11:15])
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def moved_bytes(pids: Iterable[int]) -> int:
     """What these processes have read and written, of files and encrypted connections."""
     return sum(
-        int(count) for pid in pids for count in _read(Path(f"/proc/{pid}/io")).split()[1:4:2]
+        int(count) for pid in pids for count in read_proc(Path(f"/proc/{pid}/io")).split()[1:4:2]
     )
 
 
 def waits_for_disk(pid: int) -> bool:
-    return _status(pid)[:1] == [b"D"]
+    return status_of(pid)[:1] == [b"D"]
 
 
 def set_expendable(pid: int, expendable: bool) -> None:
     """Have the kernel kill this process first when memory runs out, or no sooner than this one."""
-    score = b"1000" if expendable else _read(Path("/proc/self/oom_score_adj"))
+    score = b"1000" if expendable else read_proc(Path("/proc/self/oom_score_adj"))
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_bytes(score)
 
 
 def own_memory_bytes(pid: int) -> int:
     """What a process holds beside files, such as libraries, that others have mapped too."""
-    pages = _read(Path(f"/proc/{pid}/statm")).split()
+    pages = read_proc(Path(f"/proc/{pid}/statm")).split()
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0
-
-
-def _children_finder() -> Callable[[int], Iterable[int]]:
-    """Most kernels list a process's children. With others, all processes of the machine must be read."""
-    if os.path.exists("/proc/thread-self/children"):
-        return _listed_children
-    children: dict[int, list[int]] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if fields := _status(pid):
-            children.setdefault(int(fields[1]), []).append(pid)
-    return lambda pid: children.get(pid, ())
-
-
-def _listed_children(pid: int) -> list[int]:
-    try:
-        threads = list(Path(f"/proc/{pid}/task").iterdir())
-    except OSError:
-        return []
-    return [int(child) for thread in threads for child in _read(thread / "children").split()]
-
-
-def _status(pid: int) -> list[bytes]:
-    """The fields of ``/proc/PID/stat`` after the name; empty if the process is gone."""
-    return _read(Path(f"/proc/{pid}/stat")).rpartition(b") ")[2].split()
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError:
-        return b""

@@ -21,18 +21,22 @@ from distroml.runtime.control.error_text import clip, printed, summary_of, trace
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink, Position, hello_of
 from distroml.runtime.control.messages import (
+    Exec,
     Failed,
     Finished,
     Hello,
     Join,
     Parked,
     Rendezvous,
+    ToWorker,
     WorkerPlan,
 )
 from distroml.runtime.control.user_code import loaded
 from distroml.runtime.datasets.link_variable import variables_of
 from distroml.runtime.environments.secrets import secrets_of
 from distroml.runtime.folder.code import unpack_code
+from distroml.runtime.script.execs import own_launch, start_exec
+from distroml.runtime.script.inside import stacks
 from distroml.runtime.training.dist import VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
@@ -62,6 +66,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
         heir: where the last message is left, in case the process dies while the program ends.
     """
     configure_torch(plan.threads)
+    stacks.install(os.environ.get("TMPDIR", "/tmp"))
     worker = Worker(plan)
     last: Finished | Failed
     end = ProgramEnd()
@@ -104,13 +109,13 @@ class Worker:
         self.orders = Orders(self._group_of)
         self.join: Join | None = plan.join
         self.prepared: Prepared | None = None
+        self._is_program = False
+        """Whether it has the job's directory and secrets."""
         self._echo = False
         """Whether the generation was over already when an exception ended this process."""
         if plan.join is not None:
             self.orders.take(plan.join)
-        self.link = ControlLink(
-            plan.control_path, self.orders.take, self._waiting_s, hello=self._hello
-        )
+        self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)
 
     @property
     def step(self) -> int:
@@ -163,6 +168,7 @@ class Worker:
             code_dir = unpack_code(self.plan, self.link, check=lambda: None)
         program.start_in(code_dir, str(spec.env.get("PYTHONPATH", "")))
         program.run_as(spec.entrypoint)
+        self._is_program = True
 
     def _one_generation(self, prepared: Prepared) -> Finished | None:
         """Take part in the next generation. Returns the run's outcome if the run ends with it."""
@@ -218,6 +224,13 @@ class Worker:
             collateral=self._echo and not unusable,
             checkpoint_step=checkpoint.step if unusable and checkpoint else None,
         )
+
+    def _take(self, message: ToWorker) -> None:
+        if isinstance(message, Exec):
+            launch = own_launch if self._is_program else lambda: None
+            start_exec(message, self.plan.control_path, launch)
+        else:
+            self.orders.take(message)
 
     def _hello(self) -> Hello:
         return hello_of(self.plan, self.join, self.step)

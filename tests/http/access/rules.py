@@ -31,6 +31,11 @@ getSummary                 401      404  200    200   200  200
 getMetrics                 401      404  200    200   200  200
 getLogs                    401      404  200    200   200  200
 getIncidents               401      404  200    200   200  200
+getStacks                  401      404  200    200   200  200
+startExec                  401      404  403    201   201  201
+readExecOutput             401      404  403    200   200  200
+writeExecInput             401      404  403    200   200  200
+endExec                    401      404  403    204   204  204
 streamLogs                 401      404  200    200   200  200
 streamJob                  401      404  200    200   200  200
 streamJobEvents            401      404  200    200   200  200
@@ -163,6 +168,7 @@ _WORKER = {"rank": 0, "session": "s"}
 SAMPLES = {
     "submitJob": Sample(_VISION),
     "legacySubmitJob": Sample({"world_size": 1, **_VISION}),
+    "startExec": Sample({"command": ["ls"]}),
     "labelJob": Sample({"tags": {"a": "b"}}),
     "purgeJobs": Sample({"status": "CANCELLED"}),
     "legacyPurgeJobs": Sample({"status": "CANCELLED"}),

@@ -54,6 +54,7 @@ class Tenants:
             "job_id": JOB,
             "run_id": RUN,
             "step": "100",
+            "exec_id": f"{'0' * 32}-a",
             "path": "train.py",
             "slug": "conflict",
             "token_id": id_of(make_token(node, {"vision": "read"}, name=MARKER)),

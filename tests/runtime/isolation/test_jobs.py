@@ -1,5 +1,6 @@
 """Jobs of two projects on real nodes that keep them apart. All that they try to read was planted by the test."""
 
+import io
 import json
 import os
 import signal
@@ -105,6 +106,19 @@ async def until_none(cluster, find, what):
         return list(find())
 
     await cluster.until(ask, lambda found: not found, what, timeout_s=60)
+
+
+async def test_a_command_runs_in_the_jobs_sandbox_and_stacks_come_out_of_it(start, cluster):
+    job = await start("import time; print('up'); time.sleep(170)", **SCRIPT, secrets=["KEY"])
+    await job.lines("up", 1)
+    await job.workers(lambda worker: worker["pid"])
+    (stack,) = (await job.client.stacks(job.id))["stacks"]
+    assert stack["frames"] == ["train.py:1 in <module>"]
+    other = cluster.directory / "secrets/projects/speech/KEY"
+    line = f'id -u; echo "$KEY$DISTROML_TOKEN"; cat {other} 2>/dev/null; ls train.py'
+    stdout = io.BytesIO()
+    assert await job.client.exec(job.id, ["sh", "-c", line], stdout=stdout) == 0
+    assert stdout.getvalue().decode().split() == [str(VISION_UID), "***", "train.py"]
 
 
 def groups_of(node):

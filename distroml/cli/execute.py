@@ -1,0 +1,103 @@
+"""A command beside a rank of a running job."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import os
+import select
+import shlex
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.context import Ctx, JobReference, print_json_line
+from distroml.cli.lookup import Use, find_job
+from distroml.client import AsyncClient
+from distroml.errors import InvalidRequest
+
+
+def exec(
+    job_id: JobReference,
+    /,
+    *,
+    rank: int = 0,
+    command: Annotated[str, Parameter(show=False)] = "",
+    ctx: Ctx,
+) -> int:
+    """Run a command in a job's directory and environment, as in 'distroml exec ID -- ls -l'.
+
+    It gets this standard input but no terminal, and its exit code becomes this one.
+
+    Args:
+        rank: the rank beside which it runs.
+    """
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        words = []
+    if not words:
+        raise InvalidRequest(f"A command goes after --, as in 'distroml exec {job_id} -- ls -l'.")
+    lines = [_JsonLines(name) for name in ("stdout", "stderr")] if ctx.json else []
+    stdin = _Descriptor(0) if _is_open(0) else io.BytesIO()  # before a socket takes its number
+
+    async def work(client: AsyncClient) -> int:
+        job = await find_job(client, job_id, Use.STEER)
+        stdout, stderr = lines or (_Descriptor(1), _Descriptor(2))
+        return await client.exec(
+            job["job_id"], words, rank=rank, stdin=stdin, stdout=stdout, stderr=stderr
+        )
+
+    exit_code = ctx.run(work)
+    for stream in lines:
+        stream.write(b"")
+    if ctx.json:
+        print_json_line({"exit_code": exit_code})
+    return exit_code
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.fstat(descriptor)
+    except OSError:
+        return False
+    return True
+
+
+class _Descriptor:
+    """Without Python's buffers, whose locks a waiting thread would hold at exit. Another program may have made it non-blocking."""
+
+    def __init__(self, number: int) -> None:
+        self._number = number
+
+    def read(self, size: int, /) -> bytes:
+        select.select([self._number], [], [])
+        try:
+            return os.read(self._number, size)
+        except OSError as error:
+            raise InvalidRequest(
+                f"The standard input cannot be read ({error.strerror}); add '< /dev/null' if the command needs none."
+            ) from None
+
+    def write(self, data: bytes, /) -> int:
+        select.select([], [self._number], [])
+        return os.write(self._number, data)
+
+    def flush(self) -> None:
+        """Nothing is held."""
+
+
+class _JsonLines:
+    """One document for each piece of a stream; an empty piece ends it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+
+    def write(self, data: bytes, /) -> int:
+        if text := self._decoder.decode(data, final=not data):
+            print_json_line({self._name: text})
+        return len(data)
+
+    def flush(self) -> None:
+        """Each line is."""

@@ -1,0 +1,63 @@
+"""Where the ranks of a job are in their code."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+
+from distroml.cli.context import Ctx, JobReference, print_json
+from distroml.cli.lookup import find_job
+from distroml.cli.terminal import say
+from distroml.client import AsyncClient, Json
+
+MAX_NAMED_NODES = 4
+
+
+def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Show the Python stacks of all threads of all ranks, the most recent call last. The job goes on undisturbed."""
+
+    async def work(client: AsyncClient) -> Json:
+        return await client.stacks((await find_job(client, job_id))["job_id"])
+
+    taken = ctx.run(work)
+    if ctx.json:
+        print_json(taken)
+    else:
+        say(f"Job {taken['job_id']}, generation {taken['generation']} (most recent call last):")
+        print_stacks(taken, taken["nodes"])
+    return 0
+
+
+def print_stacks(taken: Json, nodes: Sequence[str] = ()) -> None:
+    """Each group after an empty line. ``nodes`` has the node of each rank, if that is known."""
+    for one in taken["unanswered"]:
+        say()
+        say(f"{_ranks(one['ranks'], nodes)}: no stack, {one['reason']}")
+    for one in taken["stacks"]:
+        say()
+        say(f"{_ranks(one['ranks'], nodes)}: {_thread(one)}")
+        for frame in one["frames"] or ["(no Python code)"]:
+            say(f"  {frame}")
+    if taken["left_out"]:
+        say()
+        say(f"{taken['left_out']} more did not fit.")
+
+
+def _thread(stack: Json) -> str:
+    parts = [stack["thread"] or "a thread"]
+    if stack["in_child"]:
+        parts.append("of a child process")
+    if stack["count"] > len(stack["ranks"]):
+        parts.append(f"({stack['count']} times)")
+    if stack["gil_held"]:
+        parts.append("(the GIL of this process is not released)")
+    return " ".join(parts)
+
+
+def _ranks(ranks: Sequence[int], nodes: Sequence[str]) -> str:
+    """Such as ``Ranks 0-2, 5 on a, b``."""
+    runs = [[r for _, r in run] for _, run in groupby(enumerate(ranks), lambda at: at[1] - at[0])]
+    listed = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    names = list(dict.fromkeys(nodes[rank] for rank in ranks if rank < len(nodes)))
+    where = f"{len(names)} nodes" if len(names) > MAX_NAMED_NODES else ", ".join(names)
+    return f"Rank{'s'[: len(ranks) > 1]} {listed}" + (f" on {where}" if where else "")

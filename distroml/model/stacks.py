@@ -1,0 +1,41 @@
+"""The Python stacks of a job's ranks at one moment."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+MAIN_THREAD = "MainThread"
+OMITTED = "..."
+"""Stands for frames that were left out."""
+
+
+class Stack(Struct, frozen=True, gc=False, kw_only=True):
+    """Threads with the same name that are at the same place."""
+
+    ranks: tuple[int, ...]
+    thread: str
+    """Empty if the name is not known."""
+    frames: tuple[str, ...]
+    """Each as ``FILE:LINE in FUNCTION``, the most recent call last."""
+    in_child: bool = False
+    """Of a process that the rank's first Python process has started, such as a data loader."""
+    gil_held: bool = False
+    """One thread of the process kept the GIL, so no other one could run."""
+    count: int = 1
+    """Threads, in all of these ranks."""
+
+
+class Unanswered(Struct, frozen=True, gc=False, kw_only=True):
+    """Ranks with a process whose stacks are missing."""
+
+    ranks: tuple[int, ...]
+    reason: str
+
+
+class Stacks(Struct, frozen=True, gc=False, kw_only=True):
+    """Main threads come first, and of those the ones that fewest ranks share."""
+
+    stacks: tuple[Stack, ...] = ()
+    unanswered: tuple[Unanswered, ...] = ()
+    left_out: int = 0
+    """Entries that did not fit."""

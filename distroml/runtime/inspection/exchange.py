@@ -1,0 +1,125 @@
+"""Requests to any node, this one included, and their answers."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Protocol, TypeVar
+
+import msgspec
+
+from distroml.consensus.frames import Channel
+from distroml.errors import (
+    UNDECODABLE,
+    Conflict,
+    DistroMLError,
+    InvalidRequest,
+    NotFound,
+    TooManyRequests,
+    Unavailable,
+)
+from distroml.runtime.inspection.wire import Answer, Envelope, Refusal, Request
+
+MAX_SERVED = 1024
+"""Requests of other nodes at a time; more get no answer."""
+
+_ERRORS = {
+    one.slug: one for one in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
+}
+_Answer = TypeVar("_Answer", bound=Answer)
+_decoder = msgspec.msgpack.Decoder(Envelope)
+_log = logging.getLogger(__name__)
+
+
+class Links(Protocol):
+    def send(self, peer: str, channel: Channel, body: bytes) -> bool: ...
+    def connected(self, peer: str) -> bool: ...
+
+
+class Exchange:
+    """Both ends.
+
+    Args:
+        relay: the node through which a peer without a link is reached; None if there is none.
+        serve: answers a request to this node, or raises a ``DistroMLError``.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        links: Links,
+        *,
+        relay: Callable[[], str | None],
+        serve: Callable[[Request], Awaitable[Answer]],
+    ) -> None:
+        self._node, self._links, self._relay, self._serve = node, links, relay, serve
+        # An answer to this node's earlier process must not pass for one to this.
+        self._numbers = itertools.count(secrets.randbits(60))
+        self._awaited: dict[tuple[str, int], asyncio.Future[Answer]] = {}
+        self._serving: set[asyncio.Task[None]] = set()
+
+    async def ask(
+        self, node: str, request: Request, kind: type[_Answer], timeout_s: float
+    ) -> _Answer:
+        """Raises what the node refuses it with, and ``Unavailable`` if it does not answer."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                is_own = node == self._node
+                answer = await (self._serve(request) if is_own else self._ask_peer(node, request))
+        except TimeoutError:
+            raise Unavailable(f"node '{node}' did not answer within {timeout_s:g} s") from None
+        if isinstance(answer, Refusal):
+            raise _ERRORS.get(answer.slug, DistroMLError)(answer.detail)
+        if not isinstance(answer, kind):
+            raise Unavailable(f"node '{node}' answered with {type(answer).__name__}")
+        return answer
+
+    def on_frame(self, peer: str, body: bytes) -> None:
+        try:
+            envelope = _decoder.decode(body)
+        except UNDECODABLE as error:
+            _log.warning("node %s sent something about a rank that cannot be read: %s", peer, error)
+            return
+        message = envelope.message
+        if envelope.target != self._node:
+            if envelope.source == peer:  # once only, so nothing goes in circles
+                self._links.send(envelope.target, Channel.INSPECTION, body)
+        elif isinstance(message, Answer):
+            awaited = self._awaited.get((envelope.source, envelope.number))
+            if awaited is not None and not awaited.done():
+                awaited.set_result(message)
+        elif len(self._serving) < MAX_SERVED:
+            task = asyncio.create_task(self._answer(peer, envelope, message))
+            self._serving.add(task)
+            task.add_done_callback(self._serving.discard)
+
+    def close(self) -> None:
+        for task in self._serving:
+            task.cancel()
+
+    async def _ask_peer(self, node: str, request: Request) -> Answer:
+        way = node if self._links.connected(node) else self._relay()
+        number = next(self._numbers)
+        if way is None or not self._send(way, Envelope(self._node, node, number, request)):
+            raise Unavailable(f"node '{node}' cannot be reached")
+        self._awaited[node, number] = asyncio.get_running_loop().create_future()
+        try:
+            return await self._awaited[node, number]
+        finally:
+            del self._awaited[node, number]
+
+    async def _answer(self, way: str, asked: Envelope, request: Request) -> None:
+        try:
+            answer = await self._serve(request)
+        except DistroMLError as error:
+            answer = Refusal(error.slug, error.detail)
+        except Exception:
+            _log.exception("%s of node %s failed", type(request).__name__, asked.source)
+            answer = Refusal(DistroMLError.slug, f"node '{self._node}' has a defect; see its log")
+        self._send(way, Envelope(self._node, asked.source, asked.number, answer))
+
+    def _send(self, way: str, envelope: Envelope) -> bool:
+        return self._links.send(way, Channel.INSPECTION, msgspec.msgpack.encode(envelope))

@@ -1,0 +1,181 @@
+"""Asks processes of this host for their stacks; ``script.inside.stacks`` is the side that answers. Blocks.
+
+Signals go only to the thread that waits for them, so a process without one gets none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import platform
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.host.process_tree import read_proc, status_of, threads_of
+
+ASK, FORCE = 58, 59
+THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
+"""As the other side has them, which can import nothing of the package."""
+LIMIT_S = 1.2
+"""How long a process may take to answer."""
+GIL_WAIT_S = 0.5
+GIL_TRIES = 50
+"""A thread asks for the GIL every 5 ms. After so long and so many tries it is not being passed around, and frames stand still."""
+LOOK_S = 0.005
+MAX_DUMP_BYTES = 1024 * 1024
+_TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250, "s390x": 241}
+"""Numbers of the system call, for which glibc before 2.30 and musl have no function."""
+_STOPPED = "is stopped, by a signal or a debugger"
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Dump(NamedTuple):
+    """What came of asking one process."""
+
+    text: str = ""
+    forced: bool = False
+    """The GIL was not to be had."""
+    folder: str = ""
+    """Its working directory."""
+    problem: str = ""
+    """End of a sentence that begins with the process."""
+
+
+def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
+    """Ask all at once. Those that have no thread for it are left out. Nobody else may ask the same processes meanwhile."""
+    dumps: dict[int, Dump] = {}
+    waiting: dict[int, _Question] = {}
+    with contextlib.ExitStack() as files:
+        for pid in pids:
+            try:
+                if (thread := _listener(pid)) is not None:
+                    waiting[pid] = _Question(pid, *thread, files)
+            except OSError as error:
+                dumps[pid] = Dump(problem=f"cannot be asked: {error.strerror or error}")
+        while waiting:
+            for pid, question in list(waiting.items()):
+                if (dump := question.look()) is not None:
+                    dumps[pid] = dump
+                    del waiting[pid]
+            if waiting:
+                time.sleep(LOOK_S)
+    return dumps
+
+
+def why_silent(pid: int) -> str:
+    """For a process that ``dumps_of`` leaves out, as ``Dump.problem``."""
+    state = status_of(pid)[:1]
+    if state in ([], [b"Z"]):
+        return "has ended"
+    if state in ([b"T"], [b"t"]):
+        return _STOPPED
+    name = read_proc(Path(f"/proc/{pid}/comm")).decode(errors="replace").strip()
+    if name.startswith("python"):
+        return "is a Python that is just starting or ending, is older than 3.8, or runs with -I, -E, -S or its own PYTHONPATH"
+    return f"runs '{name}', which is not Python"
+
+
+class _Question:
+    """Raises ``OSError`` if it cannot be asked."""
+
+    def __init__(
+        self, pid: int, thread: Path, descriptor: int, files: contextlib.ExitStack
+    ) -> None:
+        self._pid, self._thread = pid, thread
+        path = f"/proc/{pid}/fd/{descriptor}"
+        with _as_user_of(self._status()):
+            target = os.readlink(path)
+            if FILE_NAME not in target or not target.endswith(" (deleted)"):
+                raise OSError("it has closed the descriptor for its answers")
+            self._folder = os.readlink(f"/proc/{pid}/cwd")
+            self._answers = os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_NOCTTY)
+            files.callback(os.close, self._answers)
+            os.ftruncate(self._answers, 0)
+        self._began_s, self._wakeups = time.monotonic(), _wakeups(self._status())
+        self._forced = False
+        self._send(ASK)
+
+    def look(self) -> Dump | None:
+        """None while the answer may still come."""
+        status = self._status()  # first: once the handler has returned, all of its text is there
+        data = os.pread(self._answers, min(os.fstat(self._answers).st_size, MAX_DUMP_BYTES), 0)
+        text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
+        is_whole = END in text or len(data) == MAX_DUMP_BYTES
+        if is_whole and not self._forced:
+            return Dump(text.partition(END)[0], folder=self._folder)
+        if self._forced and text and not _has(status, FORCE, "SigPnd", "SigBlk"):
+            # If the GIL came free just then, there are two answers; the next look gets one.
+            return self._again() if END in text else Dump(text, True, self._folder)
+        if state in "ZX":
+            return Dump(problem="has ended")
+        if state in "Tt":
+            return Dump(problem=_STOPPED)
+        waited_s = time.monotonic() - self._began_s
+        if waited_s >= LIMIT_S:
+            disk = (
+                ", and waits for a disk or a driver" if status_of(self._pid)[:1] == [b"D"] else ""
+            )
+            return Dump(problem=f"did not answer within {LIMIT_S:g} s{disk}")
+        is_stuck = waited_s >= GIL_WAIT_S and _wakeups(status) - self._wakeups >= GIL_TRIES
+        if is_stuck and not self._forced and not text and _has(status, FORCE, "SigCgt"):
+            self._forced = True
+            with contextlib.suppress(OSError):
+                self._send(FORCE)
+        return None
+
+    def _again(self) -> None:
+        self._forced, self._wakeups = False, _wakeups(self._status())
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._answers, 0)
+            self._send(ASK)
+
+    def _status(self) -> dict[str, str]:
+        lines = read_proc(self._thread / "status").decode(errors="replace").splitlines()
+        return {name: value.strip() for name, _, value in (one.partition(":") for one in lines)}
+
+    def _send(self, number: int) -> None:
+        call = _TGKILL.get(platform.machine())
+        if call is None:
+            raise OSError(f"that is not built for {platform.machine()}")
+        if _libc.syscall(*map(ctypes.c_long, (call, self._pid, int(self._thread.name), number))):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _listener(pid: int) -> tuple[Path, int] | None:
+    """The thread that answers, and the descriptor to which it writes."""
+    for thread in threads_of(pid):
+        name = read_proc(thread / "comm").strip()
+        number = name.removeprefix(THREAD_NAME.encode())
+        if number != name and number.isdigit():
+            return thread, int(number)
+    return None
+
+
+def _wakeups(status: dict[str, str]) -> int:
+    return int(status.get("voluntary_ctxt_switches", 0))
+
+
+def _has(status: dict[str, str], number: int, *masks: str) -> bool:
+    return any(int(status.get(mask, "0"), 16) >> (number - 1) & 1 for mask in masks)
+
+
+@contextlib.contextmanager
+def _as_user_of(status: dict[str, str]) -> Iterator[None]:
+    """This thread opens files as a process's user: that user chooses where its descriptors lead, and root in a container may not follow them."""
+    if "Uid" not in status:
+        raise OSError("it has ended")
+    uid, gid = int(status["Uid"].split()[0]), int(status["Gid"].split()[0])
+    if os.geteuid() != 0 or uid == 0:
+        yield
+        return
+    _libc.setfsgid(gid)
+    _libc.setfsuid(uid)
+    try:
+        yield
+    finally:
+        _libc.setfsuid(0)
+        _libc.setfsgid(os.getegid())

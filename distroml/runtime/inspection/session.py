@@ -1,0 +1,205 @@
+"""The agent's end of one command of ``distroml exec``: its three pipes, and the socket to its runner.
+
+Bytes are counted from the command's start and kept until the client asks for later ones, so any request may be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import contextlib
+import os
+import socket
+from collections.abc import Callable
+
+from distroml.errors import Conflict, InvalidRequest
+from distroml.runtime.control.masking import Mask
+from distroml.runtime.inspection.wire import CHUNK_BYTES, POLL_S, Output, Written
+
+READ_BYTES = 64 * 1024
+
+
+class Session:
+    """Hands the runner the other ends of the pipes, upon which it starts the command. Closing the socket ends that.
+
+    Raises:
+        OSError: there are no descriptors left, or the runner is gone.
+    """
+
+    def __init__(self, runner: socket.socket, mask: Mask) -> None:
+        self._loop, self._runner = asyncio.get_running_loop(), runner
+        self._changed = asyncio.Event()
+        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
+            given, kept = [], []
+            for is_input in (True, False, False):
+                read, write = os.pipe()
+                given.append(read if is_input else write)
+                kept.append(write if is_input else read)
+                theirs.callback(os.close, given[-1])
+                ours.callback(os.close, kept[-1])
+                os.set_blocking(kept[-1], False)
+            socket.send_fds(runner, [b"\0"], given)
+            ours.pop_all()
+        self._stdin = _Input(kept[0], self._changed.set)
+        self._stdout, self._stderr = (_Output(one, mask, self._changed.set) for one in kept[1:])
+        self._exit_code: int | None = None
+        self._cut_short = ""
+        self._loop.add_reader(runner, self._hear_runner)
+
+    async def read(self, stdout_offset: int, stderr_offset: int) -> Output:
+        """Waits ``POLL_S`` at most for something new.
+
+        Raises:
+            Conflict: the command was cut short, and all of its output has been read.
+            InvalidRequest: an offset is not one of the output that is kept.
+        """
+        streams = (self._stdout, self._stderr)
+        self._stdout.drop_before(stdout_offset, "stdout_offset")
+        self._stderr.drop_before(stderr_offset, "stderr_offset")
+        await self._until(lambda: any(one.kept for one in streams) or self._is_over)
+        stdout, stderr = self._stdout.after(stdout_offset), self._stderr.after(stderr_offset)
+        if self._cut_short and not (stdout or stderr):
+            raise Conflict(self._cut_short)
+        is_last = self._is_over and all(len(one.kept) <= CHUNK_BYTES for one in streams)
+        return Output(stdout, stderr, self._exit_code if is_last else None)
+
+    async def write(self, offset: int, data: bytes, *, eof: bool) -> Written:
+        """Waits ``POLL_S`` at most for the command to read what it was sent before."""
+        stdin = self._stdin
+        if offset > stdin.offset and not stdin.is_closed:
+            raise InvalidRequest(f"The input goes on at {stdin.offset}.", field="offset")
+        if data:
+            await self._until(lambda: not stdin.pending)
+        if not stdin.is_closed and not (data and stdin.pending):
+            stdin.add(data[stdin.offset - offset :], eof=eof)
+        return Written(stdin.offset, stdin.is_closed)
+
+    def cut_short(self, why: str) -> None:
+        """End the command if it still runs. Output that was read stays."""
+        if self._exit_code is None and not self._cut_short:
+            self._cut_short = why
+            self.close()
+
+    def close(self) -> None:
+        self._hang_up()
+        self._stdout.close()
+        self._stderr.close()
+
+    @property
+    def _is_over(self) -> bool:
+        has_ended = self._exit_code is not None or bool(self._cut_short)
+        return has_ended and self._stdout.is_closed and self._stderr.is_closed
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                while not condition():
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    def _hear_runner(self) -> None:
+        said = b""
+        with contextlib.suppress(OSError):
+            said = self._runner.recv(1)
+        if said:
+            self._exit_code = said[0]
+            self._hang_up()
+        else:
+            self.cut_short("The process that watched the command was killed, and the command too.")
+
+    def _hang_up(self) -> None:
+        if self._runner.fileno() >= 0:
+            self._loop.remove_reader(self._runner)
+            self._runner.close()
+        self._stdin.close()
+        self._changed.set()
+
+
+class _Output:
+    """Reads a pipe while there is room, so a slow client slows the command down."""
+
+    def __init__(self, pipe: int, mask: Mask, changed: Callable[[], None]) -> None:
+        self._loop, self._pipe = asyncio.get_running_loop(), pipe
+        self._mask, self._changed = mask, changed
+        self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+        self._held = ""
+        """What may be the beginning of a secret."""
+        self._offset = 0
+        self.kept = bytearray()
+        self.is_closed = False
+        self._loop.add_reader(pipe, self._read)
+
+    def drop_before(self, offset: int, field: str) -> None:
+        if not self._offset <= offset <= (end := self._offset + len(self.kept)):
+            raise InvalidRequest(f"{field} must be from {self._offset} to {end}.", field=field)
+        del self.kept[: offset - self._offset]
+        self._offset = offset
+        if not self.is_closed and len(self.kept) < CHUNK_BYTES:
+            self._loop.add_reader(self._pipe, self._read)
+
+    def after(self, offset: int) -> bytes:
+        """Nothing for a request that a later one has overtaken."""
+        return bytes(self.kept[:CHUNK_BYTES]) if offset == self._offset else b""
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            self._loop.remove_reader(self._pipe)
+            os.close(self._pipe)
+            self._changed()
+
+    def _read(self) -> None:
+        try:
+            data = os.read(self._pipe, READ_BYTES)
+        except BlockingIOError:
+            return
+        self.kept += self._masked(data) if self._mask else data
+        if not data:
+            self.close()
+        elif len(self.kept) >= CHUNK_BYTES:
+            self._loop.remove_reader(self._pipe)
+        self._changed()
+
+    def _masked(self, data: bytes) -> bytes:
+        """Bytes that are no text pass unchanged."""
+        text = self._held + self._decoder.decode(data, final=not data)
+        shown, self._held = self._mask.split(text) if data else (self._mask.text(text), "")
+        return shown.encode(errors="surrogateescape")
+
+
+class _Input:
+    def __init__(self, pipe: int, changed: Callable[[], None]) -> None:
+        self._loop, self._changed = asyncio.get_running_loop(), changed
+        self._pipe: int | None = pipe
+        self.pending = bytearray()
+        self.offset = 0
+        self.is_closed = False
+        """Whether nothing more is taken."""
+
+    def add(self, data: bytes, *, eof: bool) -> None:
+        assert self._pipe is not None
+        self.pending += data
+        self.offset += len(data)
+        self.is_closed = eof
+        self._loop.add_writer(self._pipe, self._write, self._pipe)
+
+    def close(self) -> None:
+        pipe, self._pipe, self.is_closed = self._pipe, None, True
+        self.pending.clear()
+        if pipe is not None:
+            self._loop.remove_writer(pipe)
+            os.close(pipe)
+
+    def _write(self, pipe: int) -> None:
+        try:
+            del self.pending[: os.write(pipe, self.pending)]
+        except BlockingIOError:
+            return
+        except BrokenPipeError:
+            self.close()
+        if not self.pending:
+            if self.is_closed:
+                self.close()
+            else:
+                self._loop.remove_writer(pipe)
+            self._changed()

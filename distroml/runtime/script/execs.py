@@ -1,0 +1,91 @@
+"""A worker's part in ``distroml exec``: it starts the runner of a command where its job runs, and connects that with the agent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from distroml.runtime.control import data_waits
+from distroml.runtime.control.messages import Exec, ExecReply
+from distroml.runtime.control.sockets import exec_path
+from distroml.runtime.script import contract
+from distroml.runtime.script.processes import apart
+from distroml.runtime.script.programs import Launch
+
+CONNECT_TIMEOUT_S = 5.0
+MAX_PROBLEM_CHARS = 500
+_RUNNER = str(Path(__file__).with_name("exec_runner.py"))
+
+
+def start_exec(order: Exec, control_path: str, launch: Callable[[], Launch | None]) -> None:
+    """Returns at once, and never raises: a command that cannot be started must not harm the job.
+
+    Args:
+        launch: has the job's directory and environment; None while those are being prepared.
+    """
+    thread = threading.Thread(
+        target=_serve, args=(order, control_path, launch), name="exec", daemon=True
+    )
+    with contextlib.suppress(RuntimeError):  # at the limit of processes; the agent gives up
+        thread.start()
+
+
+def own_launch() -> Launch:
+    """For a worker that is the job's program itself."""
+    return Launch([], contract.inherited(os.environ, sys.executable), Path.cwd())
+
+
+def _serve(order: Exec, control_path: str, launch: Callable[[], Launch | None]) -> None:
+    with (
+        contextlib.suppress(OSError),  # the agent is gone
+        contextlib.ExitStack() as running,
+        socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent,
+    ):
+        agent.settimeout(CONNECT_TIMEOUT_S)
+        agent.connect(str(exec_path(control_path)))
+        agent.settimeout(None)
+        problem = ""
+        try:
+            if (found := launch()) is None:
+                problem = "its code and packages are still being prepared; try again once it runs"
+            else:
+                running.enter_context(apart(lambda: _spawn(found, order.command, agent)))
+        except (OSError, ValueError, subprocess.SubprocessError) as error:
+            problem = ascii(str(error))[1:-1][:MAX_PROBLEM_CHARS]
+        agent.sendall(msgspec.json.encode(ExecReply(order.ticket, problem)) + b"\n")
+
+
+def _spawn(
+    launch: Launch, command: tuple[str, ...], agent: socket.socket
+) -> subprocess.Popen[bytes]:
+    """In a session of its own, so that it outlives the worker and can end the command."""
+    return subprocess.Popen(
+        [sys.executable, "-I", "-S", _RUNNER, *_words(launch, command)],
+        cwd=launch.folder,
+        env=_environment(launch) | {"PWD": str(launch.folder)},
+        stdin=agent.fileno(),
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+
+
+def _words(launch: Launch, command: tuple[str, ...]) -> list[str]:
+    """As at submit, ``python`` is the job's own. Its directory is the first on the path, but may have only ``python3``."""
+    first = launch.environment.get("PATH", "").partition(os.pathsep)[0]
+    python = shutil.which("python", path=first) or shutil.which("python3", path=first)
+    return contract.command(command, python) if python else list(command)
+
+
+def _environment(launch: Launch) -> dict[str, str]:
+    """A command that waits for a dataset must not excuse a script that hangs."""
+    return {k: v for k, v in launch.environment.items() if k != data_waits.VARIABLE}
