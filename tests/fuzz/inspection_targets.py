@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.errors import UNDECODABLE
 from distroml.model.stacks import Stacks
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, parsed
@@ -28,7 +29,7 @@ def stack_dump(data: bytes) -> None:
 
 
 def inspection_message(data: bytes) -> None:
-    envelope = caught(msgspec.msgpack.Decoder(wire.Envelope).decode, data, ValueError)
+    envelope = caught(msgspec.msgpack.Decoder(wire.Envelope).decode, data, UNDECODABLE)
     if isinstance(envelope, wire.Envelope) and isinstance(envelope.message, wire.WriteInput):
         assert envelope.message.offset >= 0
 

@@ -241,7 +241,9 @@ async def test_a_body_is_required_where_an_empty_one_is_refused(api: Api) -> Non
         if route.body is not None:
             reply = await api.call(
                 route.method,
-                route.path.format(name="a", job_id="job-1", project="default", group="g"),
+                route.path.format(
+                    name="a", job_id="job-1", project="default", group="g", exec_id="e"
+                ),
             )
             required = described[route.path][route.method.lower()]["requestBody"]["required"]
             assert required or reply.status != 400, route.path

@@ -108,8 +108,10 @@ class _Question:
         if is_whole and not self._forced:
             return Dump(text.partition(END)[0], folder=self._folder)
         if self._forced and text and not _has(status, FORCE, "SigPnd", "SigBlk"):
-            # If the GIL came free just then, there are two answers; the next look gets one.
-            return self._again() if END in text else Dump(text, True, self._folder)
+            if END not in text:
+                return Dump(text, True, self._folder)
+            self._again()  # the GIL came free just then, so there are two answers
+            return None
         if state in "ZX":
             return Dump(problem="has ended")
         if state in "Tt":

@@ -38,6 +38,7 @@ class Session:
                 theirs.callback(os.close, given[-1])
                 ours.callback(os.close, kept[-1])
                 os.set_blocking(kept[-1], False)
+                os.fchmod(read, 0o666)  # or a job's own user could not open /dev/stdout
             socket.send_fds(runner, [b"\0"], given)
             ours.pop_all()
         self._stdin = _Input(kept[0], self._changed.set)

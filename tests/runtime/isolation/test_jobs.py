@@ -115,7 +115,7 @@ async def test_a_command_runs_in_the_jobs_sandbox_and_stacks_come_out_of_it(star
     (stack,) = (await job.client.stacks(job.id))["stacks"]
     assert stack["frames"] == ["train.py:1 in <module>"]
     other = cluster.directory / "secrets/projects/speech/KEY"
-    line = f'id -u; echo "$KEY$DISTROML_TOKEN"; cat {other} 2>/dev/null; ls train.py'
+    line = f'id -u; echo "$KEY$DISTROML_TOKEN"; cat {other} 2>/dev/null; ls train.py > /dev/stdout'
     stdout = io.BytesIO()
     assert await job.client.exec(job.id, ["sh", "-c", line], stdout=stdout) == 0
     assert stdout.getvalue().decode().split() == [str(VISION_UID), "***", "train.py"]
