@@ -68,10 +68,9 @@ def _spawn(
     launch: Launch, command: tuple[str, ...], agent: socket.socket
 ) -> subprocess.Popen[bytes]:
     """In a session of its own, so that it outlives the worker and can end the command."""
-    return subprocess.Popen(
+    return launch.view.popen(
         [sys.executable, "-I", "-S", _RUNNER, *_words(launch, command)],
-        cwd=launch.folder,
-        env=_environment(launch) | {"PWD": str(launch.folder)},
+        env=_environment(launch),
         stdin=agent.fileno(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
