@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from distroml.commands.base import Write
@@ -26,11 +27,11 @@ class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
     selection: Selection
     ended_before: float | None = None
 
-    def removes(self, job: Job) -> bool:
-        """Whether the job is one of those that are meant."""
+    def removes(self, job: Job, needed: Container[str]) -> bool:
+        """Whether the job is one of those that are meant, and not among the ids that other jobs need."""
         ended_at = job.finished_at or job.changed_at
         is_old = self.ended_before is None or ended_at <= self.ended_before
-        return is_old and job.terminal and self.selection.matches(job)
+        return is_old and job.terminal and job.job_id not in needed and self.selection.matches(job)
 
 
 HousekeepingCommand = LabelJob | PurgeJobs

@@ -18,6 +18,7 @@ from distroml import levels
 from distroml.commands import Entry, Outcome
 from distroml.consensus.handlers import (
     accounts,
+    chains,
     checkpoints,
     cluster,
     datasets,
@@ -95,6 +96,7 @@ def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Appli
     if type(command) is c.SubmitJob and len(change.events) == 1:
         changed = change.state  # no job has ended or gone, so no task fails and no webhook is due
     else:
+        change = chains.settled(context, change)
         changed = webhooks.announced(state, context, datasets.followed(context, change))
     return Applied(_keep_key(changed, context, command, outcome), outcome, change.events)
 

@@ -62,7 +62,9 @@ def check_caches(
 def _inherited(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:
     """The datasets of the job from whose step this one goes on. A step is a place in their order, and in no other."""
     start = spec.init_from
-    origin = state.jobs.get(start.job or "") if start and not start.weights_only else None
+    origin = state.jobs.get(
+        (start.job if start and not start.weights_only else spec.continues) or ""
+    )
     return origin.datasets if origin and origin.project == spec.project else ()
 
 
@@ -78,7 +80,7 @@ def _version(
         return resolve(state.datasets, spec.project, kept[-1] if kept else reference)
     except NotFound as error:
         why = (
-            f" The job of init_from trained on {kept[-1]}; name a version with its files."
+            f" The job {'that it continues' if spec.continues else 'of init_from'} trained on {kept[-1]}; name a version with its files."
             if kept
             else ""
         )

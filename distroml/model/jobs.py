@@ -132,6 +132,17 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """How far each tracker of its specification has come."""
     datasets: tuple[PinnedDataset, ...] = ()
     """The registered datasets that its specification's ``dataset`` meant when it was submitted."""
+    awaits: bool = False
+    """The job that its specification's ``after`` names has yet to complete. Until then it is not in line for slots."""
+
+    @property
+    def needs(self) -> str | None:
+        """The id of the job that may not be forgotten for its sake: it waits for that one, or has yet to store its files."""
+        other = self.spec.after or self.spec.continues
+        if other is None or self.terminal:
+            return None
+        takes_files = self.spec.script is not None and self.folder is None
+        return other if self.awaits or takes_files else None
 
     @property
     def span_context(self) -> SpanContext | None:

@@ -250,6 +250,17 @@ class TestJobs:
         [anew] = (await post(api, "/api/jobs", wider | {"init_from": start})).json["datasets"]
         assert (anew["dataset"], anew["lanes"]["count"]) == ("wiki@2", 128)
 
+    async def test_a_script_that_continues_another_keeps_its_version(
+        self, api: Api, node: MemoryNode
+    ) -> None:
+        register(node.apply)
+        spec = {"dataset": "wiki", "script": "python /shared/t.py"}
+        first = (await post(api, "/api/jobs", spec)).json
+        await api.call("DELETE", f"/api/jobs/{first['job_id']}")
+        register(node.apply, indexed("b"))
+        again = await post(api, "/api/jobs", spec | {"continues": first["job_id"]})
+        assert again.json["datasets"] == first["datasets"]
+
     async def test_a_cache_that_is_too_small_is_refused(self, api: Api, node: MemoryNode) -> None:
         node.run(node.submit())
         seen = node.reports["a"]

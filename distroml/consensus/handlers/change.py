@@ -92,12 +92,25 @@ def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
 
 def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> ClusterState:
     """The state with a changed job in it, which is stamped with when and where."""
-    stamped = replace(job, changed_at=context.at, change_index=context.index, **changes)
-    state, stamped = counted(state, stamped)
-    if stamped.terminal:
-        written = levels.as_of(state.level, replace(stamped, size_bytes=0))
-        stamped = replace(stamped, size_bytes=len(msgspec.msgpack.encode(written)))
-    return with_job(state, stamped)
+    return with_job(*stamped(state, job, context, **changes))
+
+
+def stamped(
+    state: ClusterState, job: Job, context: Context, **changes: Any
+) -> tuple[ClusterState, Job]:
+    """As ``updated``, but the job is yet to be put into the state: for many jobs, the table is copied once."""
+    job = replace(job, changed_at=context.at, change_index=context.index, **changes)
+    state, job = counted(state, job)
+    if job.terminal:
+        job = replace(job, awaits=False, size_bytes=0)
+        written = levels.as_of(state.level, job)
+        job = replace(job, size_bytes=len(msgspec.msgpack.encode(written)))
+    return state, job
+
+
+def needed_jobs(state: ClusterState) -> dict[str, Job]:
+    """The ids of the jobs that may not be forgotten yet, each with a job that needs it. None below level 8."""
+    return {other: job for job in state.jobs.values() if (other := job.needs) is not None}
 
 
 def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tuple[Event, ...]]:
@@ -109,7 +122,8 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
     if state.level >= 3:  # some more, so that not every end of a job has to look for them
         over_bytes += MAX_ENDED_BYTES // 100
     removed: list[str] = []
-    ended = [job for job in state.jobs.values() if job.terminal]
+    needed = needed_jobs(state)
+    ended = [job for job in state.jobs.values() if job.terminal and job.job_id not in needed]
     for job in sorted(ended, key=attrgetter("change_index")):
         if over_bytes <= 0:
             break

@@ -15,6 +15,7 @@ from distroml.consensus.handlers.change import (
     Refused,
     find_job,
     make_room,
+    needed_jobs,
     new_event,
     updated,
     without_jobs,
@@ -38,7 +39,8 @@ def _label_job(state: ClusterState, context: Context, command: LabelJob) -> Chan
 
 
 def _purge_jobs(state: ClusterState, context: Context, command: PurgeJobs) -> Change:
-    selected = filter(command.removes, state.jobs.values())
+    needed = needed_jobs(state)
+    selected = (job for job in state.jobs.values() if command.removes(job, needed))
     job_ids = tuple(job.job_id for job in islice(selected, PURGE_BATCH))
     events = tuple(new_event(context, "removed", job_id=job_id) for job_id in job_ids)
     return Change(replace(state, jobs=without_jobs(state, job_ids)), events, job_ids=job_ids)

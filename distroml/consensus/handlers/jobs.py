@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from distroml import commands as c
 from distroml.accounts import ANYBODY, Actor
 from distroml.consensus.handlers.admission import check_submission, without_unnamed_gpus
+from distroml.consensus.handlers.chains import linked
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -18,6 +19,7 @@ from distroml.consensus.handlers.change import (
     Refused,
     find_job,
     moved,
+    needed_jobs,
     new_event,
     told,
     without_jobs,
@@ -57,6 +59,8 @@ def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> C
             code_bytes=command.code_bytes,
             traceparent=command.traceparent,
         )
+    if state.level >= 8:
+        job = linked(state, job)
     return with_new_job(state, context, without_unnamed_gpus(state, job))
 
 
@@ -69,7 +73,7 @@ def _name_of(actor: Actor | None) -> str:
 
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
     """The state with one more job in it. Raises Refused where there is no room."""
-    removed = _to_make_room(state)
+    removed = _to_make_room(state, job)
     jobs = state.jobs if context.in_place and not removed else without_jobs(state, removed)
     event = new_event(
         context,
@@ -113,7 +117,7 @@ def _initial(state: ClusterState, spec: JobSpec) -> Checkpoint | None:
     return found
 
 
-def _to_make_room(state: ClusterState) -> list[str]:
+def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     """The jobs to evict for a new one: those that ended first. Raises Refused if none has ended.
 
     From level 3 on many at a time, so that not every submit has to look for them.
@@ -122,7 +126,9 @@ def _to_make_room(state: ClusterState) -> list[str]:
         return []
     count = max(1, MAX_JOBS // 100) if state.level >= 3 else 1
     by_age = sorted(state.jobs.values(), key=attrgetter("change_index"))
-    oldest = [job.job_id for job in islice(filter(attrgetter("terminal"), by_age), count)]
+    needed = {*needed_jobs(state), new.needs}
+    ended = (job.job_id for job in by_age if job.terminal and job.job_id not in needed)
+    oldest = list(islice(ended, count))
     if not oldest:
         raise Refused(
             "too-many-requests", f"{MAX_JOBS} jobs are waiting or running; submit again later."
@@ -185,6 +191,12 @@ def _remove_job(state: ClusterState, context: Context, command: c.RemoveJob) -> 
     job = find_job(state, command.job_id)
     if not job.terminal:
         raise Refused("conflict", f"Job '{job.job_id}' is {job.status}; cancel it first.")
+    if (other := needed_jobs(state).get(job.job_id)) is not None:
+        raise Refused(
+            "conflict",
+            f"Job {other.job_id} ({other.name}) begins with the files of job '{job.job_id}', and has not stored them as its "
+            "own yet. Wait until it has, or cancel it.",
+        )
     event = new_event(context, "removed", job_id=job.job_id)
     return Change(replace(state, jobs=without_jobs(state, [job.job_id])), (event,), job.job_id)
 

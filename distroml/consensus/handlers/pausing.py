@@ -10,6 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml.commands.pausing import PauseJob, PreemptRun, ReleaseSlots, ResumeJob
+from distroml.consensus.handlers.chains import waiting_for
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -45,7 +46,9 @@ def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Ch
     if not job.pause_requested:
         return Change(state, job_id=job.job_id)
     if job.status is S.PAUSED:
-        return moved(state, job, context, S.QUEUED, _RESUMED, pause_requested=False)
+        other = state.jobs.get(job.spec.after or "") if job.awaits else None
+        reason = _RESUMED if other is None else f"{_RESUMED}; {waiting_for(other)}"
+        return moved(state, job, context, S.QUEUED, reason, pause_requested=False)
     # Ranks that were told to end cannot be called back: the run passes through the queue.
     ends = job.status is not S.RECOVERING and job.generation is not None and job.generation.vacated
     preempted = job.preempted or (

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
-from distroml.errors import PermissionDenied
+from distroml.errors import InvalidSpec, PermissionDenied
+from distroml.model import Job
 from distroml.runtime.blobs.possession import Sender
 from distroml.spec import JobSpec
 from distroml.store_urls import LOCAL, is_within, parse_data_url, parse_store
@@ -45,11 +46,57 @@ def with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
         return spec, (
             f"init_from.job: no job has the id or name '{start.job}'. GET /api/jobs or 'distroml jobs' lists them."
         )
-    found.sort(key=lambda job: job.submit_index, reverse=True)
-    newest = ", ".join(f"{job.job_id} ({job.outcome or job.status})" for job in found[:MAX_SHOWN])
     return spec, (
-        f"init_from.job: {len(found)} jobs have the name '{start.job}'; give the id of one. The newest: {newest}."
+        f"init_from.job: {len(found)} jobs have the name '{start.job}'; give the id of one. The newest: {_newest(found)}."
     )
+
+
+def with_predecessors(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, InvalidSpec | None]:
+    """Resolve ``after`` and ``continues`` to ids of jobs in the same project. The error is as that of ``with_origin``."""
+    for field, reference in (("after", spec.after), ("continues", spec.continues)):
+        if reference is None:
+            continue
+        found = _meant(state, spec.project, reference)
+        if len(found) != 1:
+            return spec, InvalidSpec(
+                f"{field}: {_why_none(state, spec, reference, found)}", field=field
+            )
+        spec = replace(spec, **{field: found[0].job_id})
+    return spec, None
+
+
+def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
+    """As on the command line: an id, else a name, else the beginning of an id.
+
+    Of several jobs with a name it means the active one, else the one that continues the others.
+    """
+    if (job := state.jobs.get(reference)) is not None:
+        return [job] if job.project == project else []
+    own = [job for job in state.jobs.values() if job.project == project]
+    named = [job for job in own if reference in (job.name, job.run_id)]
+    active = [job for job in named if not job.terminal]
+    continued = {job.spec.continues for job in named}
+    last = [job for job in named if job.job_id not in continued]
+    return active or last or [job for job in own if job.job_id.startswith(reference)]
+
+
+def _why_none(state: ClusterState, spec: JobSpec, reference: str, found: list[Job]) -> str:
+    if found:
+        return f"'{reference}' fits {len(found)} jobs; give the id of one. The newest: {_newest(found)}."
+    if (other := state.jobs.get(reference)) is not None:
+        return (
+            f"job '{reference}' is in project '{other.project}', not in '{spec.project}', and files stay in their "
+            "project. Submit to that one."
+        )
+    return (
+        f"no job of project '{spec.project}' has the id, id prefix or name '{reference}'. GET /api/jobs or "
+        "'distroml jobs' lists them."
+    )
+
+
+def _newest(jobs: list[Job]) -> str:
+    newest = sorted(jobs, key=lambda job: job.submit_index, reverse=True)[:MAX_SHOWN]
+    return ", ".join(f"{job.job_id} ({job.outcome or job.status})" for job in newest)
 
 
 def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:

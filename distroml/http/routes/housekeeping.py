@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from distroml.accounts import ALL_PROJECTS, Role
 from distroml.commands import Outcome
 from distroml.commands.housekeeping import PURGE_BATCH, LabelJob, PurgeJobs
+from distroml.consensus.handlers.change import needed_jobs
 from distroml.consensus.state import MAX_JOBS
 from distroml.errors import (
     InvalidRequest,
@@ -101,8 +102,9 @@ async def purge(call: Call, query: Query) -> web.StreamResponse:
         ended_before=call.now - wish.older_than_s if wish.older_than_s else None,
     )
     if wish.dry_run:
-        jobs = in_turns(call.services.state().jobs.values())
-        doomed = [job.job_id async for job in jobs if command.removes(job)]
+        state = call.services.state()
+        needed, jobs = needed_jobs(state), in_turns(state.jobs.values())
+        doomed = [job.job_id async for job in jobs if command.removes(job, needed)]
         return json_response(PurgeView(doomed, len(doomed), dry_run=True))
     outcomes = await _in_batches(call, command)
     removed = [job_id for outcome in outcomes for job_id in outcome.job_ids]

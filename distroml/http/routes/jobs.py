@@ -33,7 +33,7 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http import limits
-from distroml.http.auth.references import check_store, sender_of, with_origin
+from distroml.http.auth.references import check_store, sender_of, with_origin, with_predecessors
 from distroml.http.job_pages import ListQuery, page_of
 from distroml.http.limits import Query, Read
 from distroml.http.pinning import check_caches, pins_for
@@ -109,9 +109,13 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
         # It may have been made at another node a moment ago.
         await call.services.read_barrier(call.settings.write_timeout_s)
     placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
+    if spec.after or spec.continues:
+        # That job may have been submitted at another node a moment ago.
+        await call.services.read_barrier(call.settings.write_timeout_s)
     state = call.services.state()
     check_store(call.caller, state, placed)
     named, unknown = with_origin(state, placed)
+    named, unresolved = with_predecessors(state, named)
     key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
     command = SubmitJob(
         key=key,
@@ -133,6 +137,8 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
     pins, unpinned = await _pins(call, named)
     command = replace(command, datasets=pins)
     outcome = await call.services.propose(command, call.settings.write_timeout_s)
+    if unresolved and outcome.error == InvalidSpec.slug:
+        raise unresolved
     if unpinned and outcome.error == InvalidSpec.slug:
         raise unpinned
     if unknown and outcome.error == InvalidSpec.slug:
@@ -286,6 +292,7 @@ ROUTES = (
         errors=(
             InvalidSpec,
             CodeMissing,
+            Conflict,
             InvalidTree,
             NotBuilt,
             NotFound,

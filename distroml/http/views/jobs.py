@@ -330,7 +330,8 @@ def pid_of(job: Job | None, fact: WorkerFact) -> int | None:
 
 
 def _reason(job: Job, waiting: Callable[[], Mapping[str, str]]) -> str:
-    waits_for = waiting().get(job.job_id) if job.status in WAITING else None
+    is_in_line = job.status in WAITING and not job.awaits
+    waits_for = waiting().get(job.job_id) if is_in_line else None
     return f"{job.reason}; {waits_for}" if waits_for else job.reason
 
 

@@ -147,7 +147,7 @@ def waiting_reasons(
 
 def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Turn:
     seen = survey(state, facts, now, settings)
-    active = tuple(state.active_jobs())
+    active = tuple(job for job in state.active_jobs() if not job.awaits)
     waiting = [job for job in active if job.status in WAITING]
     nominated = {job.preempted.waiter for job in active if job.preempted}
     requests = [

@@ -1,0 +1,150 @@
+"""Jobs that follow (``after``) or continue (``continues``) another one.
+
+The entry that ends a job also settles those that wait for it. So no job ever waits for one that has ended or is gone,
+and the scheduler has to know nothing but ``Job.awaits``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Refused,
+    make_room,
+    new_event,
+    stamped,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import TERMINAL, Job, JobStatus
+from distroml.spec import JobSpec
+
+MAX_AWAITING: Final = 1000
+"""Jobs of a project that wait for other jobs. One entry may have to settle all of them."""
+
+
+def linked(state: ClusterState, job: Job) -> Job:
+    """A new job, tied to the job that its specification names. Raises Refused where it cannot be."""
+    if job.spec.continues is not None:
+        job = replace(job, spec=_continuing(state, job.spec, job.spec.continues))
+    if job.spec.after is None:
+        return job
+    other = _find(state, job.spec, job.spec.after, "after")
+    if other.status is JobStatus.COMPLETED:
+        return job
+    if other.terminal:
+        raise Refused(
+            "invalid-spec",
+            f"after: the job is to follow {_named(other)}, which is {other.outcome} and will never complete. Run that one "
+            "again, a script with 'distroml resubmit', and name the new job with --after.",
+        )
+    if (
+        sum(one.awaits and one.project == job.project for one in state.jobs.values())
+        >= MAX_AWAITING
+    ):
+        raise Refused(
+            "quota-exceeded",
+            f"after: {MAX_AWAITING} jobs of project '{job.project}' wait for other jobs, which is the limit; submit "
+            "again when some have started.",
+        )
+    return replace(job, awaits=True, reason=waiting_for(other))
+
+
+def waiting_for(other: Job) -> str:
+    """The reason of a job that waits for ``other``."""
+    return f"waiting for {_named(other)} to complete"
+
+
+def _continuing(state: ClusterState, spec: JobSpec, job_id: str) -> JobSpec:
+    """The specification that names the job which has the files. One that never had any passes on what it was to begin with."""
+    old = _find(state, spec, job_id, "continues")
+    if old.spec.script is None:
+        raise Refused(
+            "invalid-spec",
+            f"continues: {_named(old)} runs no script, so it has no files. Go on from its checkpoint with init_from.job.",
+        )
+    if not old.terminal:
+        raise Refused(
+            "conflict",
+            f"continues: {_named(old)} is {old.status}, and only an ended job can be continued. End it with "
+            f"'distroml stop {job_id}', or let a job follow it with 'distroml submit --after {job_id}'.",
+        )
+    continues = job_id if old.folder is not None else old.spec.continues
+    if continues is not None and spec.after is not None:
+        raise Refused(
+            "invalid-spec",
+            f"after: a job begins with the files of one job, and this one has those of job {continues}. Leave --after "
+            f"out, or begin with the files of the other by 'distroml submit --after {spec.after}'.",
+        )
+    after = None if continues is not None else spec.after or old.spec.after
+    if spec.after is None and (source := continues or after) and source not in state.jobs:
+        raise Refused(
+            "invalid-spec",
+            f"continues: {_named(old)} has no files of its own, and job {source}, whose files it was to begin with, has "
+            "been removed. Begin anew with 'distroml submit'.",
+        )
+    return replace(spec, continues=continues, after=after)
+
+
+def _find(state: ClusterState, spec: JobSpec, job_id: str, field: str) -> Job:
+    """A job of another project is as good as none: its files are not for this one, nor is the news that it exists."""
+    other = state.jobs.get(job_id)
+    if other is None or other.project != spec.project:
+        raise Refused("invalid-spec", f"{field}: project '{spec.project}' has no job '{job_id}'.")
+    return other
+
+
+def _named(job: Job) -> str:
+    return f"job {job.job_id} ({job.name})"
+
+
+def settled(context: Context, change: Change) -> Change:
+    """A change, in which no job waits any longer for those that it has ended: it may start, or is cancelled in turn."""
+    state = change.state
+    if state.level < 8:
+        return change
+    ends = (one for one in change.events if one.type == "state" and one.data["status"] in TERMINAL)
+    ended = [state.jobs[one.job_id] for one in ends if one.job_id in state.jobs]
+    if not ended:
+        return change
+    followers: defaultdict[str | None, list[Job]] = defaultdict(list)
+    for job in state.jobs.values():
+        if job.awaits:
+            followers[job.spec.after].append(job)
+    changed: dict[str, Job] = {}
+    while ended:
+        other = ended.pop()
+        for job in followers.pop(other.job_id, ()):
+            state, job = stamped(state, job, context, **_outcome(job, other, context))
+            changed[job.job_id] = job
+            if job.terminal:
+                ended.append(job)
+    if not changed:
+        return change
+    events = [
+        new_event(
+            context,
+            "state",
+            job_id=job.job_id,
+            status=job.status.value,
+            reason=job.reason,
+            generation=0,
+        )
+        for job in changed.values()
+    ]
+    state, removed = make_room(replace(state, jobs=state.jobs | changed), context)
+    return replace(change, state=state, events=(*change.events, *events, *removed))
+
+
+def _outcome(job: Job, other: Job, context: Context) -> dict[str, Any]:
+    """What changes in a job because the one that it has waited for has ended."""
+    if other.status is not JobStatus.COMPLETED:
+        reason = f"it never started: it was to follow {_named(other)}, which is {other.outcome}"
+        return {"status": JobStatus.CANCELLED, "reason": reason, "finished_at": context.at}
+    if job.status is JobStatus.PAUSED:
+        return {"awaits": False}
+    return {"awaits": False, "reason": f"{_named(other)} has completed; waiting to be scheduled"}
