@@ -1,134 +1,15 @@
-"""Resolves what the user typed (the id of a job or its run, an id prefix or a name) to exactly the intended job."""
+"""Finding the job that the user typed, with the project and the notes of the command line."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from enum import Enum, auto
-
 from distroml.cli.choosing import chosen_project
 from distroml.cli.terminal import note
-from distroml.client import AsyncClient, Json
-from distroml.errors import InvalidRequest, NotFound
-from distroml.model import TERMINAL
-
-PAGE = 1000
-MAX_NAME = 63
-"""Characters of a name; the API refuses to look for a longer one."""
-MAX_SHOWN = 5
-LEAST_TO_CHANGE = 8
-"""Minimum id prefix for commands that change something: a shorter one could be the name of a
-removed job."""
-
-_OVER = frozenset(status.value for status in TERMINAL)
-
-
-class Use(Enum):
-    """What the job is looked up for."""
-
-    SHOW = auto()
-    """Nothing changes."""
-    STEER = auto()
-    """The job is to end or save, so it must be active."""
-    DELETE = auto()
-    """The job or some of its data is deleted."""
-
-
-def choose(
-    reference: str, jobs: Iterable[Json], use: Use = Use.SHOW, project: str | None = None
-) -> Json:
-    """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
-
-    Args:
-        project: a name counts only in this one, since other teams use the same names.
-
-    Raises:
-        InvalidRequest: several jobs fit, or the prefix is too short for a change.
-        NotFound: none does.
-    """
-    known = list(jobs)
-    for job in known:
-        if reference in (job["job_id"], job.get("run_id")):
-            return job
-    if named := [job for job in known if job.get("name") == reference]:
-        return _of_name(reference, _in_project(reference, named, project), use)
-    begun = [job for job in known if job["job_id"].startswith(reference)]
-    if not begun:
-        raise NotFound(f"No job has the id, id prefix or name {reference!r}; see 'distroml jobs'.")
-    if len(begun) > 1:
-        raise _ambiguous(reference, begun)
-    if use is not Use.SHOW:
-        _check_prefix(reference, begun[0], known)
-    return begun[0]
-
-
-def _in_project(name: str, named: Sequence[Json], project: str | None) -> list[Json]:
-    if own := [job for job in named if project in (None, job.get("project", project))]:
-        return own
-    raise NotFound(
-        f"No job of project '{project}' has the name {name!r}; other projects have {_listed(named)}. "
-        "Give the id, or set DISTROML_PROJECT to that project."
-    )
-
-
-def _of_name(name: str, named: Sequence[Json], use: Use) -> Json:
-    """Among jobs with the same name, pick the active one, unless something is to be deleted."""
-    if len(named) == 1:
-        return named[0]
-    active = [job for job in named if job.get("status") not in _OVER]
-    if use is Use.DELETE or len(active) != 1:
-        raise _ambiguous(name, active if use is Use.STEER and active else named)
-    note(
-        f"{len(named)} jobs have the name {name}; {active[0]['job_id']} is the one that is active."
-    )
-    return active[0]
-
-
-def _check_prefix(reference: str, found: Json, known: Iterable[Json]) -> None:
-    """Refuse to change a job by an id prefix if a name may have been meant."""
-    whole = f"To change job {found['job_id']} ({found.get('name')}), give its whole id."
-    others = [job for job in known if job is not found and reference in str(job.get("name"))]
-    if others:
-        raise InvalidRequest(
-            f"{reference!r} begins an id, and is part of another job's name: {_listed(others)}. {whole}"
-        )
-    if len(reference) < LEAST_TO_CHANGE:
-        raise InvalidRequest(f"No job has the id or name {reference!r}; one id begins so. {whole}")
-
-
-def _ambiguous(reference: str, fitting: Sequence[Json]) -> InvalidRequest:
-    return InvalidRequest(
-        f"{reference!r} is ambiguous; it fits {len(fitting)} jobs: {_listed(fitting)}. Give the id."
-    )
-
-
-def _listed(jobs: Sequence[Json]) -> str:
-    shown = ", ".join(
-        f"{job['job_id']} ({job.get('name')}, {job.get('status')})" for job in jobs[:MAX_SHOWN]
-    )
-    more = len(jobs) - MAX_SHOWN
-    return f"{shown} and {more} more" if more > 0 else shown
+from distroml.client import AsyncClient, Json, lookup
+from distroml.client.lookup import Use as Use
 
 
 async def find_job(
     client: AsyncClient, reference: str, use: Use = Use.SHOW, *, project: str | None = None
 ) -> Json:
     """The job that ``reference`` means, as it is now."""
-    if not reference:
-        raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
-    try:
-        return await client.job(reference)
-    except (NotFound, InvalidRequest):
-        pass
-    named = await _jobs(client, reference) if len(reference) <= MAX_NAME else []
-    found = choose(reference, named or await _jobs(client), use, chosen_project(project))
-    return await client.job(found["job_id"])
-
-
-async def _jobs(client: AsyncClient, name: str | None = None) -> list[Json]:
-    """All jobs, or those with a name."""
-    page = await client.jobs(name=name, limit=PAGE)
-    jobs: list[Json] = page["jobs"]
-    while (cursor := page.get("next_cursor")) is not None:
-        page = await client.jobs(name=name, limit=PAGE, cursor=cursor)
-        jobs += page["jobs"]
-    return jobs
+    return await lookup.find_job(client, reference, use, chosen_project(project), note)

@@ -5,6 +5,7 @@ Everything is checked here, before any node is asked, so that an error can name 
 
 from __future__ import annotations
 
+import copy
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -14,7 +15,7 @@ from typing import Any
 import msgspec
 
 from distroml.cli.context import STDIN
-from distroml.client.submission import validated, with_shorthands_expanded
+from distroml.client.submission import validated, with_nodes, with_shorthands_expanded
 from distroml.errors import InvalidSpec
 from distroml.labels import plain_tags
 from distroml.spec import JobSpec
@@ -37,6 +38,9 @@ def read_spec(
     overrides: Sequence[str] = (),
     fields: Mapping[str, Any] | None = None,
     tags: Sequence[str] = (),
+    *,
+    nodes: int | None = None,
+    base: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """The validated document of ``source``: a path, ``STDIN`` for YAML or JSON, or None where options say everything.
 
@@ -44,17 +48,25 @@ def read_spec(
         overrides: ``dotted.field=value``; the value is JSON, or a string where it is not.
         fields: what other options have set, by dotted path.
         tags: added to those of the file; their names may have dots.
+        nodes: the option of that name.
+        base: takes the place of the file where there is none.
 
     Raises:
         InvalidSpec: the file cannot be read or parsed, or a field is wrong; names the file and the field.
         NotBuilt: a value that this version does not have.
     """
     document, types = (
-        ({}, _types(has_program=True)) if source is None else _parse(source, overrides)
+        (copy.deepcopy(dict(base or {})), _types(has_program=True))
+        if source is None
+        else _parse(source, overrides)
     )
     where = "" if source is None else f"{source}: "
     for path, value in (fields or {}).items():
         _put(document, path, value, f"{where}{path}")
+    if nodes is not None:
+        _put(document, "resources.nodes", nodes, f"{where}resources.nodes")
+        if document.get("script"):  # only a script's workers are kept together
+            document["resources"] = with_nodes(document["resources"], nodes)
     for override in overrides:
         _override(document, override, types)
     try:

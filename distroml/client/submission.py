@@ -41,6 +41,18 @@ class Submission:
     notes: Sequence[str] = ()
     """What its user should know."""
 
+    def notes_on(self, job: Json) -> list[str]:
+        """What its user should know of the job that it has become: what that waits for, and begins with."""
+        spec = job.get("spec", {})
+        if spec.get("continues"):
+            return [f"It begins with the files of job {spec['continues']}."]
+        if spec.get("after"):
+            files = ", and begins with its files" if spec.get("script") else ""
+            return [f"It starts once job {spec['after']} has completed{files}."]
+        if old := self.document.get("continues"):
+            return [f"Job {old} has no files, so this one begins with its code alone."]
+        return []
+
     async def send(self, client: AsyncClient) -> Json:
         """Upload the code and submit. Returns the new job."""
         try:
@@ -65,6 +77,12 @@ def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
     if isinstance(variables := plain.get("env"), Mapping):
         plain["env"] = {name: _word(value, f"env.{name}") for name, value in variables.items()}
     return plain
+
+
+def with_nodes(resources: Mapping[str, Any], nodes: int) -> Json:
+    """The resources after the option ``nodes``. Unlike the field's default, a 1 that somebody gave means one node only."""
+    others = {name: value for name, value in resources.items() if name != "one_node"}
+    return others | {"nodes": nodes} | ({"one_node": True} if nodes == 1 else {})
 
 
 def _word(value: object, field: str) -> str:

@@ -41,15 +41,20 @@ def main() -> None:
     sys.path[:1] = [str(folder / path) for path in settings["path"]]
     function, args, kwargs = _load(folder, settings["python"])
     rank = int(os.environ["RANK"])
+    generation = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1
+    error_file = folder / ERROR_FILE.format(generation=generation, rank=rank)
+    # A job that began with the files of another must not pass that one's outcome off as its own.
+    error_file.unlink(missing_ok=True)
+    if rank == 0:
+        (folder / RESULT_FILE).unlink(missing_ok=True)
     try:
         result = function(*args, **kwargs)
         if inspect.iscoroutine(result):
             result = asyncio.run(result)
     except Exception as error:
         if settings["keep_errors"]:
-            generation = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1
             with contextlib.suppress(CannotCall, OSError):  # then its text has to do
-                _leave(folder / ERROR_FILE.format(generation=generation, rank=rank), error)
+                _leave(error_file, error)
         raise
     if rank == 0:
         _leave(folder / RESULT_FILE, result)

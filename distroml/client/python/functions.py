@@ -29,6 +29,11 @@ _REGISTRY_LOCK: Final = threading.Lock()
 """Which modules cloudpickle takes by value is a setting of the whole process."""
 
 
+def is_function(job: Mapping[str, Any]) -> bool:
+    """Whether the API's document is of a job that calls a function."""
+    return bool(job["spec"].get("script") == COMMAND)
+
+
 def name_of(function: Callable[..., Any]) -> str:
     inner = _without_partial(function)
     return str(getattr(inner, "__name__", type(inner).__name__))

@@ -19,7 +19,7 @@ from distroml.client.blocking import Client, run_on
 from distroml.client.calls.experiments import TagsLike
 from distroml.client.python import call
 from distroml.client.python.connections import client_for
-from distroml.client.python.functions import COMMAND
+from distroml.client.python.functions import is_function
 from distroml.errors import Conflict, DistroMLError, NotFound
 from distroml.model import TERMINAL, JobStatus
 
@@ -88,7 +88,7 @@ class Job(Generic[_Result]):
         job = self._ended(timeout)
         if job["status"] != JobStatus.COMPLETED:
             raise self._failure(job)
-        return cast(_Result, self._returned() if _is_function(job) else self.metrics())
+        return cast(_Result, self._returned() if is_function(job) else self.metrics())
 
     def __await__(self) -> Generator[Any, None, _Result]:
         """``await job`` is ``job.result()`` for an event loop."""
@@ -231,7 +231,7 @@ class Job(Generic[_Result]):
             return JobFailed(told)
         generation, cause = incidents[-1]["generation"], incidents[-1]["cause"]
         failed = JobFailed(f"{told}\n\n{cause['traceback'] or ''}".rstrip())
-        if _is_function(job):
+        if is_function(job):
             # It may have been killed, or have raised what cannot be rebuilt here: then the text has to do.
             with contextlib.suppress(Exception):
                 error: Exception = self._unpickled(
@@ -248,8 +248,9 @@ class Job(Generic[_Result]):
             return pickle.loads(file.read_bytes())
 
 
-def _is_function(job: Json) -> bool:
-    return bool(job["spec"].get("script") == COMMAND)
+def urls_of(job: Job[Any]) -> Sequence[str]:
+    """The nodes of its cluster."""
+    return job._urls
 
 
 def _summary(job: Json) -> list[tuple[str, str]]:

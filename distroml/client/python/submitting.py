@@ -19,7 +19,14 @@ from distroml.client.code.package import Package, pack
 from distroml.client.python import call, functions
 from distroml.client.python.connections import client_for
 from distroml.client.python.job import Job
-from distroml.client.submission import Submission, job_name, prepare, words_of
+from distroml.client.submission import (
+    Submission,
+    job_name,
+    prepare,
+    with_nodes,
+    with_shorthands_expanded,
+    words_of,
+)
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.labels import MAX_NAME_CHARACTERS, MAX_PARAMS, MAX_VALUE_CHARACTERS
 from distroml.misspelt import meant
@@ -29,7 +36,9 @@ _Result = TypeVar("_Result")
 
 Script = str | os.PathLike[str]
 """A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
-_FUNCTION_FIRST = frozenset({"project", "tags", "notes", "group", "webhook", "tracking"})
+_FUNCTION_FIRST = frozenset(
+    {"project", "tags", "notes", "group", "webhook", "tracking", "after", "hang_limit_s"}
+)
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
 
 
@@ -39,6 +48,7 @@ class Options(TypedDict, total=False):
     workers: int
     min_workers: int
     nodes: int
+    """1: all workers on one node, also after a failure."""
     name: str
     code: str | os.PathLike[str] | None
     """The directory that is shipped; default: the current one. None: no files."""
@@ -50,6 +60,9 @@ class Options(TypedDict, total=False):
     standby: bool
     max_restarts: int
     time_limit_s: int
+    hang_limit_s: float
+    after: Job[Any] | str
+    """The job that has to complete first, and whose files this one begins with; or its id, a prefix of that, or its name."""
     priority: int
     project: str
     """Default: ``DISTROML_PROJECT``."""
@@ -83,7 +96,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook and tracking, unless the function takes them.
+            So are project, tags, notes, group, webhook, tracking, after and hang_limit_s, unless the function takes them.
             Other keywords are arguments of the function.
 
     Raises:
@@ -94,10 +107,18 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
 
 
 class Template:
-    """A script or function whose code is packed once, for one job or for all of a sweep."""
+    """A script or function whose code is packed once, for one job or for all of a sweep.
+
+    Args:
+        base: the fields that count where no option says otherwise.
+    """
 
     def __init__(
-        self, target: Script | Callable[..., Any], args: Sequence[Any], keywords: Mapping[str, Any]
+        self,
+        target: Script | Callable[..., Any],
+        args: Sequence[Any],
+        keywords: Mapping[str, Any],
+        base: Json | None = None,
     ) -> None:
         known = Options.__annotations__.keys() - _taken_by(target, args)
         options = cast(Options, {name: keywords[name] for name in keywords if name in known})
@@ -106,11 +127,12 @@ class Template:
         self._client = client_for(options.pop("url", None))
         self._quiet = options.pop("quiet", False)
         if callable(target):
-            self._prepared = _of_function(target, _document(options))
+            self._prepared = _of_function(target, described(options, base or {}))
             _check_no_clash(target, args, [name for name in keywords if name in known])
         else:
-            _check_no_keywords(self._kwargs)
-            self._prepared = prepare(_document(options) | {"script": _command(target, args)})
+            check_no_keywords(self._kwargs)
+            script = {"script": command_words(target, args)}
+            self._prepared = prepare(described(options, base or {}) | script)
         document = self._prepared.document
         self.group: str = document.get(
             "group", f"{job_name(document['name'])}-{secrets.token_hex(3)}"
@@ -145,6 +167,9 @@ class Template:
                 f"--{name}={value}" for name, value in params.items()
             )
         job = self._send(document, package, {name: one for name, one in implied.items() if one})
+        if number is None:
+            for note in self._prepared.notes_on(job):
+                self.tell(note)
         return Job(job["job_id"], url=self._client.urls)
 
     def _send(self, document: Json, package: Package | None, implied: Json) -> Json:
@@ -187,25 +212,35 @@ def _param(value: object) -> bool | int | float | str:
     return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
 
 
-def _document(options: Options) -> Json:
+def described(options: Mapping[str, Any], base: Json) -> Json:
+    """The fields of ``base`` as these options change them."""
     document: Json = {
         name: os.fspath(value) if isinstance(value, os.PathLike) else value
         for name, value in options.items()
         if value is not None or name == "code"
     }
-    resources = {
-        name: document.pop(name) for name in ("workers", "min_workers", "nodes") if name in document
+    if isinstance(document.get("after"), Job):
+        document["after"] = document["after"].id
+    resources = base.get("resources", {}) | {
+        name: document.pop(name) for name in ("workers", "min_workers") if name in document
     }
-    return document | {"resources": resources}
+    if "nodes" in document:
+        resources = with_nodes(resources, document.pop("nodes"))
+    document = with_shorthands_expanded(document)
+    for name in ("env", "tags", "tracking"):
+        if name in base and isinstance(document.get(name), Mapping):
+            document[name] = {**base[name], **document[name]}
+    return base | document | {"resources": resources}
 
 
-def _command(script: object, args: Sequence[object]) -> list[str]:
+def command_words(script: object, args: Sequence[object]) -> list[str]:
+    """The command that runs a file or command with these arguments."""
     if not isinstance(script, str | os.PathLike):
         raise InvalidSpec(
             f"Submit a script such as 'train.py', or a function without calling it; not a {type(script).__name__}."
         )
     words = words_of(script) if isinstance(script, str) else [os.fspath(script)]
-    python = ["python"] if words and words[0].endswith(".py") else []
+    python = ["python"] if words and words[0].endswith(".py") and words[0][0] != "-" else []
     return [*python, *words, *map(str, args)]
 
 
@@ -216,7 +251,8 @@ def _of_function(function: Callable[..., Any], document: Json) -> Submission:
             field="on_restart",
         )
     if (keep := document.get("keep")) is not None:
-        document["keep"] = [*([keep] if isinstance(keep, str) else keep), f"/{call.DIRECTORY}/**"]
+        outcome = f"/{call.DIRECTORY}/**"
+        document["keep"] = [*(pattern for pattern in keep if pattern != outcome), outcome]
     directory = document.get("code", ".")
     package = Package() if directory is None else pack(directory)
     named = {"name": job_name(functions.name_of(function)), "script": functions.COMMAND}
@@ -246,7 +282,7 @@ def _check_no_clash(
             )
 
 
-def _check_no_keywords(keywords: Mapping[str, Any]) -> None:
+def check_no_keywords(keywords: Mapping[str, Any]) -> None:
     if name := next(iter(keywords), None):
         raise InvalidSpec(
             f"A job has no option {name!r}{meant(name, Options.__annotations__)}. Arguments of a script follow its name: "
