@@ -65,8 +65,7 @@ def read_spec(
         _put(document, path, value, f"{where}{path}")
     if nodes is not None:
         _put(document, "resources.nodes", nodes, f"{where}resources.nodes")
-        if document.get("script"):  # only a script's workers are kept together
-            document["resources"] = with_nodes(document["resources"], nodes)
+        document["resources"] = with_nodes(document["resources"], nodes)
     for override in overrides:
         _override(document, override, types)
     try:

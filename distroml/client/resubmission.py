@@ -19,8 +19,8 @@ from distroml.model import TERMINAL
 from distroml.spec import JobSpec
 from distroml.spec_scripts import command_of
 
-_LAYOUT: Final = ("min_workers", "nodes", "one_node")
-"""Resources that a launcher's options decide together with the number of workers, also by their absence."""
+_LAYOUT: Final = ("workers", "min_workers", "nodes", "one_node")
+"""A launcher that is given a number of ranks decides all of these resources, also by the options that it lacks."""
 
 
 def inherited(job: Json, command: str | None, *, same_code: bool) -> Json:
@@ -117,8 +117,7 @@ def _without(fields: Json, defaults: Json) -> Json:
 def _with_command(document: Json, command: str) -> Json:
     """Without the old fields that the new command sets, as ``torchrun --nproc-per-node 4`` does."""
     said = _said_by(command, document["resources"].get("workers", JobSpec().resources.workers))
-    resources = said.get("resources", {})
-    replaced = {*resources, *_LAYOUT} if resources else ()
+    replaced = _LAYOUT if "workers" in said.get("resources", ()) else ()
     changed = document | {"script": command}
     for section, names in (("resources", replaced), ("env", said.get("env", ()))):
         if section in changed:

@@ -21,7 +21,7 @@ from distroml.client.code.package import Package, pack
 from distroml.client.code.paths import redirected
 from distroml.client.code.selection import Reason
 from distroml.client.target import default_project
-from distroml.errors import CodeMissing, InvalidSpec
+from distroml.errors import CodeMissing, InvalidSpec, NotBuilt
 from distroml.labels import with_plain_tags
 from distroml.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
@@ -42,8 +42,15 @@ class Submission:
     """What its user should know."""
 
     def notes_on(self, job: Json) -> list[str]:
-        """What its user should know of the job that it has become: what that waits for, and begins with."""
+        """What its user should know of the job that it has become."""
         spec = job.get("spec", {})
+        granted = spec.get("resources", {})
+        is_asked = self.document.get("resources", {}).get("one_node")
+        if is_asked and granted.get("workers", 1) > 1 and not granted.get("one_node"):
+            return [
+                "Its workers may be spread over several nodes: this cluster can keep them on one only after an upgrade; "
+                "see 'distroml upgrade'."
+            ]
         if spec.get("continues"):
             return [f"It begins with the files of job {spec['continues']}."]
         if spec.get("after"):
@@ -62,7 +69,19 @@ class Submission:
 
     async def _send_once(self, client: AsyncClient) -> Json:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
-        return await client.submit(self.document | code)
+        try:
+            return await client.submit(self.document | code)
+        except (InvalidSpec, NotBuilt) as error:
+            if error.field != "resources.one_node" or not self._has_nodes_1:
+                raise
+        # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.
+        resources = dict(self.document["resources"])
+        resources.pop("one_node", None)
+        return await client.submit(self.document | code | {"resources": resources})
+
+    @property
+    def _has_nodes_1(self) -> bool:
+        return bool(self.document.get("resources", {}).get("nodes") == 1)
 
 
 def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:

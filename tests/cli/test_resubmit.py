@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from aiohttp import web
 
 from distroml.client.lookup import Use, choose
 from distroml.client.python.functions import COMMAND
@@ -17,7 +18,7 @@ from distroml.errors import InvalidRequest
 from distroml.spec import convert_spec
 from tests.cli.conftest import Cli, Result
 from tests.client.projects import write
-from tests.fake_nodes import Answer, FakeNode, says
+from tests.fake_nodes import Answer, FakeNode, problem, says
 
 CODE = "c" * 64
 OLD = {
@@ -69,8 +70,12 @@ def test_all_stays_but_the_code(dry_run: DryRun, monkeypatch: pytest.MonkeyPatch
         ("-- --lr 2 --json", {"script": "python train.py --lr 1 --lr 2 --json"}),
         ("-- python train.py", {"script": "python train.py", "resources": OLD["resources"]}),
         (
-            "-- A=5 torchrun --nproc-per-node 2 --max-restarts 1 train.py",
-            {"resources": {"workers": 2}, "env": {"A": "5", "B": "2"}, "max_restarts": 1},
+            "-- A=5 torchrun --nnodes 3 --max-restarts 1 train.py",
+            {
+                "resources": {"workers": 3, "nodes": 3},
+                "env": {"A": "5", "B": "2"},
+                "max_restarts": 1,
+            },
         ),
         (
             "-- A=5 accelerate launch train.py",
@@ -134,3 +139,18 @@ def test_submit_takes_a_hang_limit_one_node_and_a_job_to_follow(cli: Cli) -> Non
     document = json.loads(cli(*line.split()).out)
     assert (document["hang_limit_s"], document["after"]) == (5400, "prep")
     assert document["resources"] == {"nodes": 1, "one_node": True}
+
+
+def test_an_older_cluster_still_takes_one_node_and_is_not_believed(
+    cli: Cli, serve: Callable[[Answer], FakeNode]
+) -> None:
+    async def answer(request: web.Request) -> web.StreamResponse:
+        spec = await request.json()
+        if "one_node" in spec["resources"]:
+            return await problem("not-built", 422, "not yet", field="resources.one_node")(request)
+        return await says({"job_id": "j", "name": "t", "status": "QUEUED", "spec": spec})(request)
+
+    line = f"--url {serve(answer).url} submit -d --workers 2 --code {CODE} --script t"
+    result = cli(*line.split(), "--nodes", 1)
+    assert (result.code, "may be spread" in result.err) == (0, True)
+    assert "not yet" in cli(*line.split(), "--set", "resources.one_node=true").err
