@@ -124,7 +124,8 @@ def _program(job: Json) -> Iterator[tuple[str, object]]:
         yield "standby", standby(job)
     else:
         yield "epoch", job.get("epoch", "-")
-    yield from ((name, spec[name]) for name in ("code", "environment") if spec.get(name))
+    names = ("code", "environment", "after", "continues")
+    yield from ((name, spec[name]) for name in names if spec.get(name))
 
 
 def _strategy(layout: Json) -> Iterator[tuple[str, object]]:

@@ -21,7 +21,7 @@ from distroml.client.code.package import Package, pack
 from distroml.client.code.paths import redirected
 from distroml.client.code.selection import Reason
 from distroml.client.target import default_project
-from distroml.errors import CodeMissing, InvalidSpec, NotBuilt
+from distroml.errors import CodeMissing, InvalidSpec
 from distroml.labels import with_plain_tags
 from distroml.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
@@ -71,7 +71,7 @@ class Submission:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
         try:
             return await client.submit(self.document | code)
-        except (InvalidSpec, NotBuilt) as error:
+        except InvalidSpec as error:
             if error.field != "resources.one_node" or not self._has_nodes_1:
                 raise
         # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.

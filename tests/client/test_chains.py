@@ -89,6 +89,8 @@ def test_a_chain_that_broke_is_mended(tmp_path: Path, capsys: pytest.CaptureFixt
     assert exit_code_of("resubmit breaks -d -- python -c pass") == 0
     assert exit_code_of("resubmit follows --after breaks") == 0
     assert "[0] read prepared []" in capsys.readouterr().out
+    assert exit_code_of(f"job {second.id}") == 0
+    assert f"after        {first.id}" in capsys.readouterr().out
 
 
 def test_a_script_resumes_with_changed_code_or_arguments(

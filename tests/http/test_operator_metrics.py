@@ -68,6 +68,15 @@ async def test_no_sums_from_a_node_that(api: Api, node: MemoryNode, condition: s
     assert await series(api, "node_up", "node") == {"a": 1}
 
 
+async def test_a_job_that_waits_for_another_is_not_the_oldest_in_the_queue(
+    api: Api, node: MemoryNode, clock: Any
+) -> None:
+    node.run(node.submit("job-1"))
+    node.submit("job-2", after="job-1")
+    clock.now += 60
+    assert await series(api, "oldest_queued_seconds", "project") == {"default": 0}
+
+
 async def test_a_queue_counts_whole_although_few_of_its_jobs_have_series(
     api: Api, node: MemoryNode, clock: Any
 ) -> None:

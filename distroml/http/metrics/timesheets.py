@@ -104,6 +104,8 @@ def _queues(state: ClusterState, projects: ProjectJobs, now: float) -> Iterator[
         totals = state.project_totals.get(project.name, ProjectTotals())
         buckets = list(zip(_QUEUE_BOUNDS, accumulate(totals.queue_counts), strict=True))
         waited.add_metric((project.name,), buckets, totals.queue_sum_s)
-        entered = (timesheet_of(job).since for job in jobs if job.status is JobStatus.QUEUED)
+        # More nodes would not help a job that waits for another, so it raises no alert.
+        queued = (job for job in jobs if job.status is JobStatus.QUEUED and not job.awaits)
+        entered = (timesheet_of(job).since for job in queued)
         oldest.add_metric((project.name,), max(0.0, now - min(entered, default=now)))
     yield from (waited, oldest)
