@@ -72,7 +72,8 @@ def test_a_job_waits_for_another_and_begins_with_its_files(tmp_path: Path) -> No
     go.touch()
     second.result(WAIT_S)
     assert {"[0] read prepared []", "[1] read prepared []"} <= set(second.logs().splitlines())
-    # The second job wrote nothing, and passes on what it got.
+    # The second job wrote nothing, and yet has all that it got as its own.
+    assert exit_code_of("rm prep") == 0
     third = distroml.submit("reads.py", after=second)
     third.result(WAIT_S)
     assert "read prepared" in third.logs()
