@@ -41,6 +41,25 @@ class Submission:
     notes: Sequence[str] = ()
     """What its user should know."""
 
+    def notes_on(self, job: Json) -> list[str]:
+        """What its user should know of the job that it has become."""
+        spec = job.get("spec", {})
+        granted = spec.get("resources", {})
+        is_asked = self.document.get("resources", {}).get("one_node")
+        if is_asked and granted.get("workers", 1) > 1 and not granted.get("one_node"):
+            return [
+                "Its workers may be spread over several nodes: this cluster can keep them on one only after an upgrade; "
+                "see 'distroml upgrade'."
+            ]
+        if spec.get("continues"):
+            return [f"It begins with the files of job {spec['continues']}."]
+        if spec.get("after"):
+            files = ", and begins with its files" if spec.get("script") else ""
+            return [f"It starts once job {spec['after']} has completed{files}."]
+        if old := self.document.get("continues"):
+            return [f"Job {old} has no files, so this one begins with its code alone."]
+        return []
+
     async def send(self, client: AsyncClient) -> Json:
         """Upload the code and submit. Returns the new job."""
         try:
@@ -50,7 +69,19 @@ class Submission:
 
     async def _send_once(self, client: AsyncClient) -> Json:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
-        return await client.submit(self.document | code)
+        try:
+            return await client.submit(self.document | code)
+        except InvalidSpec as error:
+            if error.field != "resources.one_node" or not self._has_nodes_1:
+                raise
+        # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.
+        resources = dict(self.document["resources"])
+        resources.pop("one_node", None)
+        return await client.submit(self.document | code | {"resources": resources})
+
+    @property
+    def _has_nodes_1(self) -> bool:
+        return bool(self.document.get("resources", {}).get("nodes") == 1)
 
 
 def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
@@ -65,6 +96,12 @@ def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
     if isinstance(variables := plain.get("env"), Mapping):
         plain["env"] = {name: _word(value, f"env.{name}") for name, value in variables.items()}
     return plain
+
+
+def with_nodes(resources: Mapping[str, Any], nodes: int) -> Json:
+    """The resources after the option ``nodes``. Unlike the field's default, a 1 that somebody gave means one node only."""
+    others = {name: value for name, value in resources.items() if name != "one_node"}
+    return others | {"nodes": nodes} | ({"one_node": True} if nodes == 1 else {})
 
 
 def _word(value: object, field: str) -> str:
