@@ -13,6 +13,7 @@ from distroml.spec import JobSpec
 if TYPE_CHECKING:
     from distroml.client.python.job import Job as Job
     from distroml.client.python.job import JobFailed as JobFailed
+    from distroml.client.python.resubmitting import resubmit as resubmit
     from distroml.client.python.submitting import submit as submit
     from distroml.client.python.sweeps import sweep as sweep
     from distroml.errors import WorkerFenced as WorkerFenced
@@ -52,6 +53,7 @@ _LAZY = {
     "dataset": "distroml.external.datasets",
     "elastic": "distroml.runtime.elastic.run",
     "log": "distroml.runtime.script.telling",
+    "resubmit": "distroml.client.python.resubmitting",
     "saved": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
     "sweep": "distroml.client.python.sweeps",
@@ -76,6 +78,7 @@ __all__ = [
     "dataset",
     "elastic",
     "log",
+    "resubmit",
     "saved",
     "submit",
     "sweep",

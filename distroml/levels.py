@@ -179,6 +179,7 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.hang_limit_s": 8,
     "JobSpec.after": 8,
     "JobSpec.continues": 8,
+    "Job.awaits": 8,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

@@ -25,7 +25,7 @@ from distroml.errors import CodeMissing, InvalidSpec
 from distroml.labels import with_plain_tags
 from distroml.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec import JobSpec, convert_spec
-from distroml.spec_scripts import command_of
+from distroml.spec_scripts import MAY_SPREAD, asks_for_one_node, command_of
 from distroml.trees import is_name
 
 MAX_DERIVED_NAME_CHARACTERS: Final = 48
@@ -45,12 +45,9 @@ class Submission:
         """What its user should know of the job that it has become."""
         spec = job.get("spec", {})
         granted = spec.get("resources", {})
-        is_asked = self.document.get("resources", {}).get("one_node")
+        is_asked = asks_for_one_node(self.document)
         if is_asked and granted.get("workers", 1) > 1 and not granted.get("one_node"):
-            return [
-                "Its workers may be spread over several nodes: this cluster can keep them on one only after an upgrade; "
-                "see 'distroml upgrade'."
-            ]
+            return [MAY_SPREAD]
         if spec.get("continues"):
             return [f"It begins with the files of job {spec['continues']}."]
         if spec.get("after"):

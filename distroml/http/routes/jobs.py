@@ -54,15 +54,17 @@ from distroml.http.writes import accepted, proposed, replayed, request_digest, w
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.tracking.permissions import check_target
-from distroml.spec import JobSpec, parse_spec
+from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
 from distroml.spec_datasets import is_built_in
 from distroml.spec_errors import plain_document
+from distroml.spec_scripts import MAY_SPREAD
 from distroml.tracking import targets_of
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
 _ALWAYS_SENT = {name for name in JobSpec.__struct_fields__ if levels.of_field(JobSpec, name) < 5}
 """The fields that a JobSpec had before there were projects."""
+_ONE_NODE_LEVEL = levels.of_field(Resources, "one_node")
 
 
 class _Project(msgspec.Struct, gc=False):
@@ -102,7 +104,9 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
 
 async def submit_spec(call: Call, body: bytes) -> web.Response:
     """Queue a job in the project that the caller means."""
-    spec = parse_spec(body)
+    spec = asked = parse_spec(body)
+    if call.services.state().level < _ONE_NODE_LEVEL:
+        spec = without_implied_one_node(asked, body)
     is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, body)
     chosen = spec.project if is_chosen else None
     if chosen is not None and call.services.state().project(chosen) is None:
@@ -150,6 +154,8 @@ async def submit_spec(call: Call, body: bytes) -> web.Response:
         raise NotFound(f"Job '{job_id}' was made by this request and has been removed since.")
     response = await job_response(call, job, status=201, outcome=outcome)
     response.headers["Location"] = f"{call.request.path}/{job_id}"
+    if spec is not asked and spec.resources.workers > 1:
+        response.headers["Warning"] = f'299 - "{MAY_SPREAD}"'
     return response
 
 

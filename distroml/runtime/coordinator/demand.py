@@ -21,7 +21,7 @@ from distroml.runtime.coordinator.storage_quota import full_projects
 def slots_wanted(state: ClusterState, max_slots: int) -> int:
     """The slots in use and those that jobs lack, in a cluster that can grow to ``max_slots``.
 
-    Jobs that more nodes would not start do not count: paused ones, those that wait for their
+    Jobs that more nodes would not start do not count: paused ones, those that wait for another job or their
     project's quota, and those that need more than ``max_slots``.
     """
     largest = max((node.slots for node in state.nodes.values()), default=0) or max_slots
@@ -47,7 +47,7 @@ def _of_project(tenant: Tenant, jobs: list[Job], max_slots: int) -> int:
         return tenant.used.slots
     used = tenant.used
     sizes = [(job, usage_of(job).slots) for job in jobs if job.status in LIMITABLE]
-    for job in (job for job in jobs if job.status is JobStatus.QUEUED):
+    for job in (job for job in jobs if job.status is JobStatus.QUEUED and not job.awaits):
         least = least_of(job.spec)
         if least.slots > max_slots or exceeded(tenant.quota, least):
             continue

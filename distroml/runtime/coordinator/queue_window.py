@@ -31,7 +31,7 @@ _Order = tuple[int, int, str]
 
 
 def present_part(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
-    """``state`` without jobs that had ended or paused by the log index ``applied_by_all``, and with a ``queue_window``."""
+    """``state`` without jobs that had ended or paused by the log index ``applied_by_all`` or wait for another, and with a ``queue_window``."""
     return queue_window(_without_jobs_at_rest(state, applied_by_all), window)
 
 
@@ -155,8 +155,7 @@ def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterSt
     present = {
         job_id: job
         for job_id, job in state.jobs.items()
-        if job.change_index > applied_by_all
-        or job.status not in _AT_REST
+        if (not job.awaits and (job.change_index > applied_by_all or job.status not in _AT_REST))
         or (job.status not in TERMINAL and _concerns_others(job))
     }
     return replace(state, jobs=present) if len(present) < len(state.jobs) else state
@@ -166,7 +165,9 @@ def _cut_queue(
     state: ClusterState, lines: _Lines, window: int
 ) -> tuple[ClusterState, dict[_Line, _Order]]:
     """``queue_window``, and the last place in it of each line that fills its share."""
-    queued = [job for job in state.jobs.values() if job.status is JobStatus.QUEUED]
+    queued = [
+        job for job in state.jobs.values() if job.status is JobStatus.QUEUED and not job.awaits
+    ]
     if len(queued) <= window:
         return state, {}
     queued.sort(key=_queue_order)

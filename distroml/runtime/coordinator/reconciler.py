@@ -79,6 +79,7 @@ from distroml.runtime.coordinator.preemption import preempt
 from distroml.runtime.coordinator.resizing import changes
 from distroml.runtime.coordinator.retention import describe_policy, surplus
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.scripts import tell_restart
 from distroml.runtime.coordinator.storage_quota import requeue_if_full
 from distroml.runtime.coordinator.time_limit import end_overdue, reach_limit
 from distroml.runtime.coordinator.vacating import ask_to_vacate, end_when_vacated, has_no_successor
@@ -282,6 +283,8 @@ def _go_on(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decisi
         return _take_over(turn, run, work)
     if _steps_are_due(run):
         return _mark_stepped(run)
+    if telling := tell_restart(turn, run):
+        return telling
     settled = job.status is JobStatus.RUNNING and not at.open and not job.is_to_end
     return ask_to_vacate(turn, run) or (change(turn, run) if settled else [])
 

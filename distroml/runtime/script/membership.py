@@ -91,6 +91,7 @@ class Membership:
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
         """Whether the log has yet to say what came of this restart."""
+        self._said_outcome = ""
         self._asked_ns = 0
         self._observer: Observer | None = None
         around.link.meetings.join(join.generation)
@@ -179,9 +180,8 @@ class Membership:
         self._observer = observer
         keeper.folder.watch(join, program.pid)
         self._relay.begin(join)
-        files = "its own files" if keeper.folder.saved else "scratch"
         how = "after a cold start" if program.is_cold else "in standby processes"
-        self.status.mark(restored_at=host_time(), source=f"{files}, {how}")
+        self.status.mark(restored_at=host_time(), source=how)
         return program, observer
 
     def _check(self) -> None:
@@ -255,11 +255,13 @@ class Membership:
         for key in keys:
             around.link.send(key)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
-            self._owes_outcome = False
-            if not self._relay.was_used:  # distroml.elastic says where its state comes from
-                say(
-                    f"distroml: {restart_outcome(self.progress, has_files=self._keeper.folder.saved)}"
-                )
+            # After a step that was only printed, an optimizer may still show more.
+            self._owes_outcome = not (final or self.progress.counted)
+            outcome = restart_outcome(self.progress, has_files=self._keeper.folder.saved)
+            # distroml.elastic says where its state comes from
+            if outcome != self._said_outcome and not self._relay.was_used:
+                self._said_outcome = outcome
+                say(f"distroml: {outcome}")
 
     def _end_in_order(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""

@@ -72,6 +72,7 @@ class Membership:
             owners=join.owners,
         )
         group.patience_s = AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
+        group.patience_s += self._spec.hang_limit_s or 0.0
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None

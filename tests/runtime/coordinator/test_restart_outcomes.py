@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.model import JobStatus
 from distroml.reports import Marks
 from tests.builders import form, members
@@ -68,6 +69,15 @@ def test_a_script_that_makes_no_step(step: int | None, said: str) -> None:
     assert (incident.source, incident.first_step_at) == (f"{said} ({HOW})", None)
 
 
+def test_what_was_unknown_is_told_when_it_becomes_known() -> None:
+    scene = restarted()
+    for step in (None, 40):
+        scene.train(marks=Marks(stepped_at=scene.wall_s, resume_step=step))
+        settle(scene)
+    assert scene.job().reason.endswith("training; after this restart it resumed from step 40")
+    assert scene.job().incidents[0].steps_lost == 10
+
+
 def test_a_restart_that_fails_at_once_is_told_too() -> None:
     scene = restarted()
     scene.change(0, marks=Marks(stepped_at=scene.wall_s, resume_step=0))
@@ -75,6 +85,20 @@ def test_a_restart_that_fails_at_once_is_told_too() -> None:
     scene.step()
     first, second = scene.job().incidents
     assert (first.source, second.source) == (f"started over at step 0 ({HOW})", "")
+
+
+def test_a_restart_after_a_pause_is_told_though_it_has_no_incident() -> None:
+    scene = Scene("a").running("a", script="python train.py")
+    scene.log.ok(PauseJob(job_id="job-1"))
+    scene.finish(0, stopped=True)
+    settle(scene)
+    scene.hears("a")
+    scene.log.ok(ResumeJob(job_id="job-1"))
+    scene.step()
+    scene.train(marks=Marks(stepped_at=scene.wall_s, resume_step=0))
+    settle(scene)
+    assert scene.job().reason.endswith("after this restart it started over at step 0")
+    assert scene.job().incidents == ()
 
 
 def test_below_its_level_the_state_is_what_older_nodes_make_of_the_log() -> None:

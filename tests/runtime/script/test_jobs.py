@@ -108,7 +108,7 @@ async def test_ranks_find_what_torchrun_would_tell_them(job):
         told = ("RANK", "WORLD", "MASTER", "TORCHELASTIC", "TF_", "JAX_", "OWN")
         print("told", json.dumps({k: v for k, v in os.environ.items() if any(t in k for t in told)}))
     """
-    await job.submit(source, 4, "torchrun --nproc-per-node 4 train.py", env={"OWN": 3})
+    await job.submit(source, 4, "torchrun --nnodes 2 --nproc-per-node 2 train.py", env={"OWN": 3})
     ended = await job.ended("COMPLETED")
     told = sorted(map(json.loads, await job.lines("told ", 4)), key=lambda one: one["RANK"])
     places = [one["RANK"] + one["GROUP_RANK"] + one["LOCAL_RANK"] for one in told]
