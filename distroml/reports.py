@@ -7,6 +7,7 @@ each agent has spoken once. Nothing here enters the log.
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 
 from msgspec import Struct
@@ -313,3 +314,11 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     reach: Reach = Reach()
     data_cache_bytes: int = 0
     """The budget of its cache of datasets; 0 from an older node."""
+
+
+def is_echo(error: str) -> bool:
+    """Whether a rank reports such an error when a peer has ended."""
+    pattern = (
+        r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed"
+    )
+    return re.search(pattern, error, re.IGNORECASE) is not None

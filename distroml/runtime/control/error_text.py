@@ -6,7 +6,6 @@ text cannot be encoded.
 
 from __future__ import annotations
 
-import re
 import traceback
 
 from distroml.runtime.control.masking import OWN_SECRETS
@@ -84,11 +83,3 @@ def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
     frames = traceback.extract_tb(error.__traceback__)
     theirs = (*library_folders(), "<")
     return [one for one in frames if not one.filename.startswith(theirs)] or list(frames)
-
-
-def is_echo(error: str) -> bool:
-    """Whether a rank reports such an error when a peer has ended."""
-    pattern = (
-        r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed"
-    )
-    return re.search(pattern, error, re.IGNORECASE) is not None

@@ -13,8 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
-from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerFailure, WorkerPhase
-from distroml.runtime.control.error_text import is_echo
+from distroml.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerFailure, WorkerPhase, is_echo
 from distroml.runtime.coordinator.facts import (
     Facts,
     ReconcilerSettings,

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
-from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase
+from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase, is_echo
 from distroml.runtime.control.console import say
 from distroml.runtime.control.data_waits import WaitMeter
-from distroml.runtime.control.error_text import MAX_ERROR_BYTES, clip, is_echo
+from distroml.runtime.control.error_text import MAX_ERROR_BYTES, clip
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.meetings import NotMet
