@@ -16,6 +16,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration]
 TIMEOUT_S = 240
 LOOP = "    for step in run.steps(STEPS):\n"
 HOLDS_UNTIL_A_FAILURE = """\
+        if step == 19 and run.rank == 1 and "hold" in sys.argv:
+            os.makedirs("checkpoint-19", exist_ok=True)
+            torch.save(model.state_dict(), "checkpoint-19/model.pt")
         while step == 20 and run.generation == 1 and "hold" in sys.argv and not run.interrupted:
             time.sleep(0.05)
 """
@@ -24,7 +27,7 @@ HOLDS_UNTIL_A_FAILURE = """\
 def shortened_example() -> str:
     source = (ROOT / "examples/elastic.py").read_text().replace("STEPS = 1000", "STEPS = 40")
     assert LOOP in source
-    return "import sys, time\n" + source.replace(LOOP, LOOP + HOLDS_UNTIL_A_FAILURE)
+    return "import os, sys, time\n" + source.replace(LOOP, LOOP + HOLDS_UNTIL_A_FAILURE)
 
 
 def under_torchrun(folder: Path) -> str:
@@ -64,3 +67,5 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
         said = await cluster.until(lines, lambda said: "accuracy" in said, "the last line")
         assert expected in said
         assert "rank 0 goes on after step 20, from rank " in said
+        kept = [one["path"] for one in (await client.files(job_id))["files"]]
+        assert "checkpoint-19/model.pt" in kept, "a survivor wrote it, and will not write it again"

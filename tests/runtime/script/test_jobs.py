@@ -220,6 +220,58 @@ async def test_on_restart_passes_over_a_checkpoint_that_came_with_the_code(job):
     assert await job.lines("given ", 1) == ["./out/step-3/"]
 
 
+async def test_on_restart_is_given_up_if_the_script_finds_no_save(job):
+    source = """
+        import os, pathlib, signal, sys
+        pathlib.Path("vocabulary.json").write_text("{}")
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            os.kill(os.getpid(), signal.SIGKILL)
+        print("given", sys.argv[1:])
+        if sys.argv[1:]:
+            open("ckpt.pkl")
+    """
+    await job.submit(source, on_restart="--resume", standby=False)
+    await job.ended("COMPLETED")
+    assert await job.lines("given ", 2) == ["['--resume']", "[]"]
+
+
+@pytest.mark.quick
+async def test_a_declared_save_comes_back_and_what_followed_can_be_fetched(job, tmp_path):
+    source = """
+        import distroml, os, pathlib, signal
+        state = pathlib.Path("state")
+        if state.exists():
+            raise SystemExit(print("found", state.read_text()))
+        state.write_text("declared")
+        distroml.saved()
+        state.write_text("later")
+        os.kill(os.getpid(), signal.SIGKILL)
+    """
+    await job.submit(source, standby=False)
+    await job.ended("COMPLETED")
+    assert await job.lines("found ", 1) == ["declared"]
+    listed = await job.client.files(job.id)
+    assert [one["path"] for one in listed["files"]] == ["state"]
+    (taken_back,) = listed["set_aside"]
+    await job.client.download_file(job.id, taken_back["path"], tmp_path / "fetched")
+    assert (tmp_path / "fetched").read_text() == "later"
+
+
+async def test_a_last_save_outlasts_an_error_that_comes_again(job):
+    source = """
+        import pathlib
+        if not (model := pathlib.Path("epoch_1/model")).exists():
+            print("trains")
+            model.parent.mkdir()
+            model.write_text("weights")
+        raise PermissionError("the upload is refused")
+    """
+    await job.submit(source, standby=False)
+    await job.ended("FAILED")
+    assert await job.lines("trains", 1) == [""]
+    assert [one["path"] for one in (await job.client.files(job.id))["files"]] == ["epoch_1/model"]
+
+
 async def test_output_beside_the_working_directory_stays_and_the_log_says_where(job):
     await job.submit("open('../weights.bin', 'w').write('trained')")
     await job.ended("COMPLETED")
