@@ -279,8 +279,8 @@ MUTANTS: tuple[Mutant, ...] = (
         edits=(
             Edit(
                 module="distroml.runtime.folder.restoring",
-                old="self._keeper.assess(scripts)",
-                new='self._keeper.assess(scripts)._replace(doubt="")',
+                old="self._keeper.assess()",
+                new='self._keeper.assess()._replace(doubt="")',
             ),
         ),
         caught_by=("saves",),

@@ -14,11 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from distroml.client import accelerate_config
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
-from distroml.client.code.paths import redirected
 from distroml.client.code.selection import Reason
 from distroml.client.target import default_project
 from distroml.errors import CodeMissing, InvalidSpec
@@ -136,6 +134,8 @@ def prepare(
     by_accelerate = is_accelerate(command_of(document.get("script") or ""))
     document, notes = without_launcher(document)
     if by_accelerate:
+        from distroml.client import accelerate_config  # most commands have no need of it
+
         notes += accelerate_config.notes_on(
             accelerate_config.default_file(), document.get("env", {})
         )
@@ -156,6 +156,8 @@ def prepare(
     if spec.environment:
         document["environment"] = _on_nodes(spec.environment, package, "environment")
     if package and package.root.is_absolute():
+        from distroml.client.code.paths import redirected  # most commands have no need of it
+
         document, on_paths = redirected(document, package)
         notes += on_paths
     return Submission(document, package, notes + (package.notes() if package else []))

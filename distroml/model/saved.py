@@ -95,7 +95,7 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     unfinished: tuple[str, ...] = ()
     """From earlier versions: checkpoint directories that were begun there and are not in the tree."""
     sharded: tuple[str, ...] = ()
-    """From earlier versions: checkpoint directories that count only once every node has its files of them."""
+    """For lack of moments: checkpoint directories that count only once every node has its files of them."""
     newest: tuple[str, ...] = ()
     """For traces: the last directory that was written there in each checkpoint series."""
     deleted: tuple[str, ...] = ()

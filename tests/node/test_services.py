@@ -23,6 +23,7 @@ def services(proposer: Any, state: ClusterState) -> NodeServices:
         files=None,
         archive=None,
         datasets=None,
+        inspection=None,
         blobs=SimpleNamespace(disk=None),
         config=SimpleNamespace(
             name="a", allowed_hosts=(), settings=NodeSettings(), certificate=None, oidc=None

@@ -13,7 +13,7 @@ from distroml.runtime.folder.ledger import Ledger
 from distroml.runtime.folder.scanning import Listing, Stamp, Stamps
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.union import Entries, parents_of, without_clashes
-from distroml.trees import Entry, path_problem
+from distroml.trees import Entry, is_within, path_problem
 
 CODE_AGE_NS = 2 * 10**9
 """Shipped files are this much older than all that scripts wrote: some take the newest file for their save."""
@@ -107,7 +107,11 @@ class Arrangement:
         return path in self.settled
 
     def _place(self, entry: Entry, shipped_ns: int) -> None:
-        site = self._site
+        site, path = self._site, self._site.run.files / entry.path
+        # A shipped file that scans pass over. Git rewrites its own files whenever it is asked something.
+        if path.is_file() and not is_within(entry.path, ".git") and not has_contents(path, entry):
+            site.aside.move(entry.path, self._ledger.generation)
+            self.set_aside.append(entry.path)
         place(entry, site.run.files, site.versions.holder_of(entry))
         if not entry.modified_ns:
             _date(site.run.files / entry.path, shipped_ns)

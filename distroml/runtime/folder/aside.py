@@ -43,12 +43,16 @@ class Aside:
         ):
             self._add(path, self._run.set_aside / path, ledger)
 
+    def is_committed(self, ledger: Ledger, committed: KeptFolder) -> bool:
+        """A commit leaves them out below level 8, and once a job has too many."""
+        if not ledger.set_aside or not committed.set_aside:
+            return not ledger.set_aside
+        name = name_of(encode(tree_of(without_clashes(ledger.set_aside).values())))
+        return any(one.tree == name for one in committed.set_aside)
+
     def drop_committed(self, ledger: Ledger, committed: KeptFolder) -> None:
         entries = ledger.set_aside
-        if not entries or not committed.set_aside:
-            return
-        name = name_of(encode(tree_of(without_clashes(entries).values())))
-        if all(one.tree != name for one in committed.set_aside):
+        if not entries or not self.is_committed(ledger, committed):
             return
         for path in without_clashes(entries):
             with contextlib.suppress(NotADirectoryError, IsADirectoryError):

@@ -19,17 +19,15 @@ LOOK_S = 0.0005
 
 
 class Process(NamedTuple):
-    """What one process has said: after its pid, the 64-bit numbers of its file, of which the worker writes the last three."""
+    """What one process has said: the 64-bit numbers of its file, of which the worker writes the last three, and the paths after them."""
 
     pid: int
     steps: int
     """In this generation."""
     passed_ns: int
-    """When it last passed a boundary while none of its threads was saving, by the clock of files."""
+    """When it last passed a boundary, by the clock of files."""
     waits_at: int
     """The step at which it is held; 0: it is not."""
-    saving: int
-    """Whether one of its other threads is in the middle of a save."""
     declared: int
     """How often it has called ``distroml.saved``."""
     declared_ns: int
@@ -37,9 +35,11 @@ class Process(NamedTuple):
     """The step from which on it is to wait, for at most ``hold_ns``; 0: none."""
     hold_ns: int
     answered: int
+    saving: frozenset[str] = frozenset()
+    """What its other threads have written in saves that are not over."""
 
 
-_NAMES: Final = Process._fields[1:]
+_NAMES: Final = Process._fields[1:-1]
 _FIELDS: Final = struct.Struct(f"{len(_NAMES)}q")
 
 
@@ -58,7 +58,7 @@ class Ranks(NamedTuple):
 
     @property
     def passed_ns(self) -> int:
-        """What was changed before this time belongs to no save that is still under way."""
+        """What was changed before this time belongs to no save of a thread that trains."""
         return min((one.passed_ns for one in self.training), default=0)
 
     @property
@@ -66,8 +66,13 @@ class Ranks(NamedTuple):
         return max((one.declared_ns for one in self.processes), default=0)
 
     @property
-    def is_saving(self) -> bool:
-        return any(one.saving for one in self.processes)
+    def saving(self) -> frozenset[str]:
+        return frozenset().union(*(one.saving for one in self.processes))
+
+    @property
+    def have_all_declared(self) -> bool:
+        """Where several ranks declare their own shares, the last one completes the save."""
+        return len({one.declared for one in self.processes if one.declared}) == 1
 
     @property
     def are_held(self) -> bool:
@@ -89,8 +94,10 @@ class Boundaries:
         found = []
         for name in filter(str.isdigit, os.listdir(self._directory)):
             with contextlib.suppress(OSError, struct.error):
-                fields = _FIELDS.unpack((self._directory / name).read_bytes())
-                found.append(Process(int(name), *fields))
+                data = (self._directory / name).read_bytes()
+                paths = data[_FIELDS.size :].partition(b"\0\0")[0].split(b"\0")
+                saving = frozenset(os.fsdecode(path) for path in paths if path)
+                found.append(Process(int(name), *_FIELDS.unpack_from(data))._replace(saving=saving))
         return Ranks(tuple(found))
 
     def ask(self, ranks: Ranks, stride: int = 1) -> None:

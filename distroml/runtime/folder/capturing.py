@@ -53,6 +53,7 @@ class Capturer:
         frozen: Callable[[], None] = lambda: None,
         catch_s: float = 0.0,
         checks_maps: bool = False,
+        may_add: bool = False,
     ) -> Entries | None:
         """All that scripts had written; None if the directory moved. The ledger then knows these files as settled.
 
@@ -61,6 +62,7 @@ class Capturer:
             frozen: called when the scripts need not wait any longer.
             catch_s: how long to wait for a file to be closed, which is then taken as it is.
             checks_maps: read files that change in place twice, since nothing holds their writers.
+            may_add: files that appear meanwhile are left for the next time.
 
         Raises:
             OSError: there is no room.
@@ -80,7 +82,7 @@ class Capturer:
             in_place = self._ledger.in_place & files.keys()
             if not all(self._copy(path, held, changes, twice=checks_maps) for path in in_place):
                 return None
-            if not (is_still() and self._is_as_listed(changes)):
+            if not (is_still() and self._is_as_listed(changes, may_add=may_add)):
                 return None
             frozen()
             rest = sorted(files.keys() - in_place, key=lambda path: files[path].size_bytes)
@@ -100,16 +102,18 @@ class Capturer:
             changes.written[path] = changes.listing.files[path] = listed = file.stamp
         return file.stamp == listed
 
-    def _is_as_listed(self, changes: Changes) -> bool:
+    def _is_as_listed(self, changes: Changes, *, may_add: bool) -> bool:
         was, now = changes.listing, self._scanner.scan()
-        if (was.files.keys(), was.directories.keys()) != (now.files.keys(), now.directories.keys()):
-            return False
+        for before, after in zip(was, now, strict=True):
+            if not (before.keys() <= after.keys() if may_add else before.keys() == after.keys()):
+                return False
         may_grow = self._ledger.logs - changes.written.keys()
         return all(
             stamp == was.files[path]
             or (path in may_grow and stamp.size_bytes > was.files[path].size_bytes)
             or (path in self._ledger.in_place and path in changes.ongoing)
             for path, stamp in now.files.items()
+            if path in was.files
         )
 
     def _copy(

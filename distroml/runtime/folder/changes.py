@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from distroml import trees
 from distroml.runtime.folder.boundaries import Ranks
 from distroml.runtime.folder.formats import is_complete, is_lines
-from distroml.runtime.folder.holding import Held, file_time_ns
+from distroml.runtime.folder.holding import Held, Holder
 from distroml.runtime.folder.ledger import Ledger
 from distroml.runtime.folder.notices import Notices
-from distroml.runtime.folder.saves import PATIENCE_S, QUIET_S, Written
+from distroml.runtime.folder.saves import DOUBT_S, PATIENCE_S, QUIET_S, Written, shape_of
 from distroml.runtime.folder.scanning import Listing, Scanner, Stamp, Stamps
 from distroml.runtime.folder.union import parents_of
 from distroml.runtime.folder.versions import Versions
@@ -23,6 +24,10 @@ COMPARED_BYTES = 4096
 """A file was appended to if it has this much of the beginning and of the end of its last version."""
 MARKER_BYTES = 64
 """Scripts write so little at once."""
+
+
+def age_s(changed_ns: int) -> float:
+    return max(0.0, (time.time_ns() - changed_ns) / 1e9)
 
 
 @dataclass
@@ -61,6 +66,14 @@ class Changes:
     @property
     def changed_ns(self) -> int:
         return max([self.saved_ns, *(stamp.changed_ns for stamp in self.ongoing.values())])
+
+    @property
+    def quiet_s(self) -> float:
+        return age_s(self.saved_ns)
+
+    def is_being_saved(self, ranks: Ranks) -> bool:
+        """Whether a thread that has made some of them has more to write."""
+        return any(path in self.written or path in self.made for path in ranks.saving)
 
     def save_since(self, at_ns: int) -> list[Written]:
         made = [Written(f"{path}/") for path, one in self.made.items() if one.changed_ns >= at_ns]
@@ -185,30 +198,54 @@ class Finder:
         if path not in ledger.opened and not ranks.training:
             self._early.add(path)
         opened_ns = ledger.opened.setdefault(path, file.stamp.changed_ns)
-        others = (one for name, one in changes.written.items() if name != path)
-        outlasted_s = (max((one.changed_ns for one in others), default=0) - opened_ns) / 1e9
-        said = {one.pid for one in ranks.processes}
-        is_past_boundary = ranks.declares or (
-            not ranks.is_saving and (ranks.are_held or opened_ns < ranks.passed_ns)
-        )
-        is_old = (file_time_ns() - opened_ns) / 1e9 >= PATIENCE_S
-        stands = (
-            any(one.appends or one.maps for one in holders)
-            or outlasted_s >= QUIET_S
-            or (outlasted_s > 0 and is_lines(file.descriptor))
-            or (
-                is_past_boundary
-                and (ranks.declares or path in self._early or said & {one.pid for one in holders})
-                and is_complete(path, file.descriptor, file.stamp.size_bytes) is not False
+        stands = age_s(opened_ns) >= DOUBT_S or (
+            bool(holders)
+            and (
+                any(one.appends or one.maps for one in holders)
+                or self._has_passed_a_boundary(path, file, holders, ranks)
+                or self._has_outlasted_a_save(path, file, holders, changes)
             )
         )
-        if not (is_old or (stands and holders)):
+        if not stands:
             return False
         del ledger.opened[path]
         self._early.discard(path)
         is_in_place = any(one.reads and not one.appends for one in holders)
         (ledger.in_place if is_in_place else ledger.logs).add(path)
         return True
+
+    def _has_passed_a_boundary(
+        self, path: str, file: Held, holders: list[Holder], ranks: Ranks
+    ) -> bool:
+        """Whether a process that is known to be between two saves has it open, or it was opened before the training."""
+        opened_ns, said = self._ledger.opened[path], {one.pid for one in ranks.processes}
+        if ranks.declares:
+            said = {one.pid for one in ranks.processes if one.declared > one.answered}
+        elif path in ranks.saving or not (ranks.are_held or opened_ns < ranks.passed_ns):
+            return False
+        if not (path in self._early or any(one.pid in said for one in holders)):
+            return False
+        # Native threads are not seen to save.
+        is_cut = is_complete(path, file.descriptor, file.stamp.size_bytes) is False
+        return not is_cut or age_s(opened_ns) >= PATIENCE_S
+
+    def _has_outlasted_a_save(
+        self, path: str, file: Held, holders: list[Holder], changes: Changes
+    ) -> bool:
+        """Whether it has been open for so long, and is so unlike a part of a save, that saves cannot wait for it."""
+        ledger, opened_ns = self._ledger, self._ledger.opened[path]
+        others = (one.changed_ns for name, one in changes.written.items() if name != path)
+        outlasted_s = (max(others, default=0) - opened_ns) / 1e9
+        is_old = age_s(opened_ns) >= PATIENCE_S
+        if is_complete(path, file.descriptor, file.stamp.size_bytes) is False:
+            return False
+        if is_lines(file.descriptor):
+            return outlasted_s > 0 or is_old
+        was_saved = (path in ledger.entries and path not in ledger.logs) or any(
+            shape_of(path) in dict(pattern) for pattern in ledger.saves
+        )
+        is_database = any(one.reads for one in holders)
+        return (is_database or not was_saved) and (outlasted_s >= QUIET_S or is_old)
 
     def _was_appended_to(self, path: str, stamp: Stamp) -> bool:
         was, entry = self._ledger.settled.get(path), self._ledger.entries.get(path)

@@ -43,6 +43,8 @@ class Ledger(Struct, kw_only=True):
     logs: set[str] = set()
     saves: list[Pattern] = []
     inherited_ns: int = 0
+    ranks: list[int] = []
+    """Of this node."""
     base: Entries = {}
     """What all nodes began with."""
     versions: list[Version] = field(default_factory=lambda: [Version()])
@@ -73,8 +75,8 @@ class Ledger(Struct, kw_only=True):
     """The generation began with what was on disk at this time, which may not have been copied yet."""
     accepted: Basis = Basis.START
     """Why."""
-    declares: bool = False
-    """Whether a script of this generation has called ``distroml.saved``."""
+    declared_ns: int = 0
+    """When the last call of ``distroml.saved`` was made that a version stands for; 0: this generation has none."""
     own: list[str] = []
     """The files that earlier scripts of this job had left when the generation began."""
     saved: bool = False

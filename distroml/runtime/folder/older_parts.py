@@ -5,14 +5,16 @@ They do not say when they were taken. So the names of checkpoint directories mus
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import basename, dirname, split
 
 from msgspec.structs import replace
 
 from distroml.model import KeptFolder
 from distroml.runtime.folder.names import Numbered, checkpoint_of, numbered
+from distroml.runtime.folder.saves import shape_of
 from distroml.runtime.folder.union import Entries, base_of
 from distroml.trees import Tree, name_of
 
@@ -48,6 +50,20 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
         else:
             whole_series.add(one.series)
     return found
+
+
+def by_rank(paths: Iterable[str], ranks: Collection[int]) -> list[str]:
+    """For ``FolderPart.sharded``: the checkpoint directories that begin a series with one file for each of these ranks."""
+    numbers: dict[tuple[Numbered, str, int], set[int]] = defaultdict(set)
+    directories = set()
+    for path in paths:
+        if one := checkpoint_of(path):
+            directories.add(one)
+            name = path.removeprefix(one.path)
+            for place, number in enumerate(re.findall(r"\d+", name)):
+                numbers[one, shape_of(name), place].add(int(number))
+    sharded = {one for (one, _, _), found in numbers.items() if found == set(ranks)}
+    return [one.path for one in sorted(sharded) if one == min(_up_to(one, directories))]
 
 
 def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:

@@ -17,6 +17,7 @@ from distroml.runtime.folder import agreement
 from distroml.runtime.folder.layout import Check
 from distroml.runtime.folder.ledger import Ledger, Version
 from distroml.runtime.folder.names import checkpoint_of
+from distroml.runtime.folder.older_parts import by_rank
 from distroml.runtime.folder.union import Entries, has_moments, without_clashes
 from distroml.runtime.folder.versions import Versions
 from distroml.trees import tree_of
@@ -117,6 +118,7 @@ class Publisher:
 
         moments = tuple(replace(one.moment, tree=put(one.entries)) for one in ledger.versions)
         has_base = ledger.node_count > 1 and ledger.base and self.committed.since != ledger.since
+        written = ledger.entries.keys() - ledger.base.keys()
         commit = CommitFolder(
             job_id=self._plan.job_id,
             generation=generation,
@@ -128,7 +130,8 @@ class Publisher:
                 node_rank=ledger.node_rank,
                 sequence=offer.sequence,
                 tree=moments[-1].tree,
-                newest=_bounded(_newest_directories(ledger)),
+                newest=_bounded(_newest_directories(written)),
+                sharded=_bounded(by_rank(written, ledger.ranks) if ledger.node_count > 1 else ()),
                 logs=_bounded(sorted(ledger.logs)),
                 moments=moments,
                 fallback="" if ledger.fallback is None else put(ledger.fallback),
@@ -146,8 +149,8 @@ class Publisher:
         return self._versions.blobs.put_tree(tree)
 
 
-def _newest_directories(ledger: Ledger) -> Iterable[str]:
-    own = {checkpoint_of(path) for path in ledger.entries.keys() - ledger.base.keys()}
+def _newest_directories(paths: Iterable[str]) -> Iterable[str]:
+    own = set(map(checkpoint_of, paths))
     return {one.series: one.path for one in sorted(filter(None, own))}.values()
 
 

@@ -15,15 +15,16 @@ from distroml.runtime.control.messages import Join, NeedCode, NeedFolder
 from distroml.runtime.folder import agreement, names, older_parts, union
 from distroml.runtime.folder.arranging import Arrangement
 from distroml.runtime.folder.code import fetching, place
+from distroml.runtime.folder.doubts import Left
 from distroml.runtime.folder.holding import file_time_ns
-from distroml.runtime.folder.keeper import BYTES_PER_S, Keeper, Left
+from distroml.runtime.folder.keeper import BYTES_PER_S, Keeper
 from distroml.runtime.folder.layout import Check
 from distroml.runtime.folder.ledger import Ledger, Version, load, store
 from distroml.runtime.folder.notices import say_of, say_set_aside
 from distroml.runtime.folder.publishing import offer_of
 from distroml.runtime.folder.site import Site
 from distroml.runtime.folder.union import Entries, parents_of
-from distroml.runtime.folder.writers import Scripts, runs
+from distroml.runtime.folder.writers import runs
 from distroml.trees import Tree
 
 _FAILED = "the script failed at its start, and the newest ones may be half a save"
@@ -56,13 +57,11 @@ class Restorer:
     def judge(self) -> None:
         """Find out whether the last scripts ended in the middle of a save."""
         if self._ledger.scripts:
-            writers = self._site.writers(self._ledger)
-            scripts = writers.ending()
-            self._left, self._is_listed = self._keeper.assess(scripts), True
+            self._left, self._is_listed = self._keeper.assess(), True
             if self._has_survivors:
                 self._left = self._without_torn(self._left)
-            elif self._left.doubt and scripts is Scripts.KILLED:
-                self._keeper.withdraw_presumed()
+            elif self._left.doubt:
+                self._keeper.recorder.withdraw_presumed(self._left.changes)
 
     def go_on_alone(self) -> bool:
         """If this node has all ranks and had them before, nobody knows more: go on without copying or committing anything."""
@@ -292,6 +291,7 @@ class Restorer:
             since=since,
             node_count=join.node_count,
             node_rank=join.node_rank,
+            ranks=list(range(join.rank, join.rank + join.local_world_size)),
             logs=before.logs,
             saves=before.saves,
             inherited_ns=before.inherited_ns,

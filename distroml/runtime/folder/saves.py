@@ -11,7 +11,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from posixpath import dirname
+from posixpath import dirname, splitext
 from typing import Final, NamedTuple
 
 from distroml.model import Pattern
@@ -21,6 +21,8 @@ QUIET_S = 2.0
 """A save is presumed to be over after a pause of this length."""
 PATIENCE_S = 60.0
 """After this long, what speaks against that no longer counts."""
+DOUBT_S = 1800.0
+"""A file that looks like half a save is waited for this long. It is longer than a script may hang."""
 MAX_PATTERNS, MAX_SHAPES = 4, 32
 SHRUNK = 0.9
 STEADY_BYTES = 1024
@@ -66,9 +68,13 @@ def with_pattern(known: Sequence[Pattern], new: Pattern) -> list[Pattern]:
     return [*(one for one in known if sorted(one) != sorted(new)), new][-MAX_PATTERNS:]
 
 
-def awaited(save: Collection[Written], known: Sequence[Pattern]) -> str:
-    """A file that has followed these in an earlier save, and has not yet in this one; empty: none."""
-    lacks = _lacks(save, known)
+def awaited(save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True) -> str:
+    """A file that has followed these in an earlier save, and has not yet in this one; empty: none.
+
+    Args:
+        in_order: the last file of that save must be the last of this one too.
+    """
+    lacks = _lacks(save, known, in_order=in_order)
     explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
     open_ended = {shape_of(one.path) for one in save} - explained
     return next((lack for one, lack in lacks.items() if lack and open_ended & dict(one).keys()), "")
@@ -112,7 +118,19 @@ def numbered_directory(save: Collection[Written]) -> str:
     return next((path for path in made if _DIGITS.search(path.rpartition("/")[2])), "")
 
 
-def _lacks(save: Collection[Written], known: Sequence[Pattern]) -> dict[Pattern, str]:
+def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
+    """Whether a save looks like the second half of what was presumed whole: it is in its new directory, or of its type."""
+    directory = numbered_directory(presumed)
+    types = {splitext(one.path)[1] for one in presumed if not one.path.endswith("/")}
+    return any(
+        (directory and one.path.startswith(f"{directory}/")) or splitext(one.path)[1] in types
+        for one in save
+    )
+
+
+def _lacks(
+    save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True
+) -> dict[Pattern, str]:
     """For each known save that has some of these files: the first of its others that is still to come."""
     counts = dict(pattern_of(save))
     times = {shape_of(one.path): one.modified_ns for one in sorted(save, key=lambda one: one[1])}
@@ -123,6 +141,6 @@ def _lacks(save: Collection[Written], known: Sequence[Pattern]) -> dict[Pattern,
             continue
         rest, (last, _) = pattern[begun:], pattern[-1]
         missing = [shape for shape, count in rest if counts.get(shape, 0) < count]
-        is_behind = times.get(last, 0) < max(times.get(shape, 0) for shape, _ in rest)
+        is_behind = in_order and times.get(last, 0) < max(times.get(shape, 0) for shape, _ in rest)
         lacks[pattern] = missing[0] if missing else last if is_behind else ""
     return lacks

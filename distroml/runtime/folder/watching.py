@@ -143,7 +143,7 @@ class Watch:
             self._offered.notify()
         is_only_here = keeper.has_unkept_save or bool(ledger.left_out) or site.publisher.failed
         # How long a version has lasted is not worth a write.
-        told = (ledger.revision, ledger.committed, ledger.declares, is_only_here)
+        told = (ledger.revision, ledger.committed, ledger.declared_ns, is_only_here)
         state = (*told, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
         if state != self._stored:
             site.mark_only_copy(is_only_here)

@@ -198,7 +198,7 @@ class Folder:
             if ledger.generation != join.generation or not ledger.scripts:
                 return True  # it is the next generation's by now
             keeper = site.keeper(ledger)
-            left = keeper.assess(site.writers(ledger).ending())
+            left = keeper.assess()
             has_all = not left.doubt and keeper.keep_left(left, is_final=is_final)
             if left.doubt and sets_aside:
                 has_all = site.aside.copy(left.changes.files, ledger)
@@ -208,6 +208,8 @@ class Folder:
             ledger.versions = site.publisher.needed(ledger)
             store(site.run, ledger)
         site.publisher.publish(offer_of(ledger), join.generation, check)
+        if left.doubt:
+            has_all &= site.aside.is_committed(ledger, site.publisher.committed)
         if is_final:
             site.aside.drop_committed(ledger, site.publisher.committed)
         if keeper.problem is not None:

@@ -14,7 +14,6 @@ from distroml.errors import InvalidSpec
 from distroml.reports import ProgramEnd, WorkerOutcome, WorkerPhase, is_echo
 from distroml.runtime.control.console import say
 from distroml.runtime.control.data_waits import WaitMeter
-from distroml.runtime.control.error_text import MAX_ERROR_BYTES, clip
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.meetings import NotMet
@@ -46,6 +45,7 @@ MOVE_GRACE_S = 18.0
 """The same when it leaves its node, which may be shutting down and waits 25 s for that and for its files."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
+MAX_KIND_CHARACTERS = 100
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
@@ -300,12 +300,13 @@ class Membership:
 
     def _note_failure(self, error: str) -> None:
         """A script that fails at once may have been given half a save, or none."""
-        keeper, at_start = self._keeper, not self.progress.counted
+        keeper, at_start = self._keeper, self.progress.stepped_s is None
+        kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
         folder = keeper.view.path if keeper.view else keeper.folder.path
         may_lack = at_start and keeper.was_told_to_resume and not self.progress.saves
         keeper.last_start = LastStart(
-            error=clip(error, MAX_ERROR_BYTES),
-            failed_at_start=at_start and clip(error, MAX_ERROR_BYTES) != keeper.last_start.error,
+            error=kind,
+            failed_at_start=at_start and kind != keeper.last_start.error,
             lacked_save=may_lack and lacked_save(error, folder),
         )
 

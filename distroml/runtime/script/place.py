@@ -25,9 +25,9 @@ class LastStart(Struct, frozen=True, array_like=True):
     """What a worker knows of how its script ended in the generation before."""
 
     error: str = ""
-    """The last one that it failed with by itself, in any generation."""
+    """The type of the last one that it failed with by itself, in any generation."""
     failed_at_start: bool = False
-    """It failed before its first step, and with another error than that before."""
+    """It failed before its first step, and with another type of error than that before."""
     lacked_save: bool = False
     """It was told to resume, and failed for a missing file although no save of it is known."""
 

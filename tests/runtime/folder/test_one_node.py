@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.folder import capturing, keeper, versions, witness, working
+from distroml.runtime.folder import capturing, doubts, keeper, versions, witness, working
 from distroml.runtime.folder.layout import locked
 from tests.runtime.folder.world import World, bounded, until
 
@@ -95,6 +95,7 @@ def test_a_checkpoint_directory_that_lacks_files_goes_back_with_the_open_log(
     world: World, written: int, before: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeper, "QUIET_S", 60)
+    monkeypatch.setattr(doubts, "QUIET_S", 60)
     (rank,) = world.start("a")
     events = "out/runs/events.out.tfevents.1.host"
     rank.do(f"begin({events!r}, 'one')")

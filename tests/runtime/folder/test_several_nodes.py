@@ -6,6 +6,7 @@ import itertools
 import shutil
 
 import pytest
+from msgspec.structs import replace
 
 from distroml.commands import CancelJob, RemoveJob
 from distroml.runtime.folder import service
@@ -162,3 +163,21 @@ def test_saves_that_a_failing_store_never_got_are_set_aside_at_a_restart(world: 
     until(lambda: "ckpt.pt" in rank.ledger.entries, "the save to count")
     rank, _ = world.restart("ab")
     assert (rank.run.set_aside / "1/a/ckpt.pt").read_text() == "1"
+
+
+def test_below_level_8_a_first_checkpoint_needs_all_shards_and_nothing_is_swept(
+    world: World,
+) -> None:
+    world.log.state = replace(world.log.state, level=7)
+    first, second = world.start("ab")
+    second.do("begin('out/checkpoint-1/shard-1.json', '{')")
+    first.write(shard(1, 0))
+    first.do("saved()")
+    world.until_committed(shard(1, 0))
+    assert not world.log.job().folder.parts[0].moments
+    first, _ = world.restart("ac")
+    assert first.files == {}
+    first.do("""begin('report.json', '{"')""")
+    first.kill()
+    first.folder.leave_failed(by_itself=True)
+    assert first.run.only_copy.exists()

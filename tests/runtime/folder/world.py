@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from distroml.commands import CommitFolder, Outcome
+from distroml.commands import CommitFolder, Outcome, decode_entry, encode_entry
+from distroml.commands import Entry as LogEntry
 from distroml.errors import FilesLost, StoreError
 from distroml.model import Job
 from distroml.runtime.agent.assignment import SupervisorSettings, next_join, worker_plan
@@ -279,7 +280,9 @@ class World:
 
     async def _propose(self, command: CommitFolder) -> Outcome:
         with self._lock:
-            return self.log(command).outcome
+            # Encoding leaves out what is newer than the cluster's level.
+            sent = encode_entry(LogEntry("a", 1, 1, 1, 0.0, command), self.log.state.level)
+            return self.log(decode_entry(sent).command).outcome
 
     def _kill(self, but_for: tuple[int, ...] = ()) -> None:
         for number, rank in enumerate(self.ranks):

@@ -1,6 +1,7 @@
 """Which step a script is at, and to which steps its metrics belong."""
 
 import math
+from unittest.mock import Mock
 
 import pytest
 
@@ -77,7 +78,7 @@ def test_without_steps_no_value_replaces_another():
 
 def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
     pipe, progress = NewsPipe(tmp_path / PIPE), ScriptProgress()
-    rank = Rank(Line(str(tmp_path)), None)
+    rank = Rank(Line(str(tmp_path)), None, boundaries := Mock())
     for optimizer in [object(), object()] * 3:
         rank._after_step(optimizer)
     (tmp_path / PIPE).write_bytes(b"\xff not ours\n")
@@ -85,6 +86,7 @@ def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
     progress.hear(pipe.read(), 0.0)
     pipe.close()
     assert repr(recorded(progress)) == "{3: {'loss': nan, 'norm': -inf}}"
+    assert boundaries.pass_one.call_count == 3
 
 
 def test_log_checks_its_values_outside_of_a_job_too():

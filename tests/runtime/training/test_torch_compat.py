@@ -30,7 +30,8 @@ WITH_TORCH = re.compile(r"runtime/(elastic|script|training|worker)/")
 NAMES_TORCH = re.compile(r"""(import|from) torch\b|["']torch["'.]""")
 OF_PYTHON = re.compile(
     r"(os\._exit|sys\._getframe|sys\._current_frames|.*\._replace|(.*\.)?_fields|_io(\._IOBase)?"
-    r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst)"
+    r"|weakref\.finalize\._registry|threading\._shutdown|atexit\._run_exitfuncs|random\._inst"
+    r"|_thread|_active|_execute_child)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
 OURS = re.compile(r"_distroml_.*|_T")

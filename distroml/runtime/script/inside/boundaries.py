@@ -16,6 +16,8 @@ LOOK_S = 0.0005
 MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
+UNWATCHED_S = 2.0
+"""The same while no worker looks at the directory, as between two generations."""
 
 
 class Boundaries:
@@ -26,7 +28,8 @@ class Boundaries:
         with contextlib.suppress(OSError):
             self._began_in = os.getcwd()
         self._pid, self._path = 0, ""
-        self._fields = memoryview(bytearray(8 * line.FIELD_COUNT)).cast("q")
+        self._memory = memoryview(bytearray(line.BOUNDARIES_BYTES))
+        self._fields = self._memory[: line.FIELDS_BYTES].cast("q")
         self._threads: SavingThreads | None = None
 
     def pass_one(self) -> None:
@@ -35,12 +38,9 @@ class Boundaries:
         if self._threads is None:
             from .saving_threads import SavingThreads
 
-            self._threads = SavingThreads(self._working_directory(), self._on_write)
+            self._threads = SavingThreads(self._working_directory(), self._tell_saving)
+        self._threads.forget_idle()
         fields[line.COUNT] += 1
-        fields[line.SAVING] = 0
-        if self._threads.is_any_saving():
-            fields[line.SAVING] = 1
-            return
         fields[line.PASSED_NS] = now_ns
         if 0 < fields[line.HOLD_AT] <= fields[line.COUNT]:
             self._hold(fields)
@@ -52,16 +52,21 @@ class Boundaries:
 
     def declare(self) -> None:
         """Return when the worker has noted the files as they are."""
-        fields, ends_s = self._own_fields(), time.monotonic() + DECLARATION_S
+        fields = self._own_fields()
         # Until the clock of files has ticked, what was written before could not be told from what follows.
         now_ns = time.time_ns()
         while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
             time.sleep(LOOK_S)
         fields[line.DECLARED_NS] = time.clock_gettime_ns(line.FILE_CLOCK)
         fields[line.DECLARED] += 1
-        if self._ring():
-            while fields[line.ANSWERED] < fields[line.DECLARED] and time.monotonic() < ends_s:
-                time.sleep(LOOK_S)
+        began_s = heard_s = time.monotonic()
+        has_worker = self._ring()
+        while has_worker and fields[line.ANSWERED] < fields[line.DECLARED]:
+            time.sleep(LOOK_S)
+            now_s = time.monotonic()
+            if now_s - heard_s >= UNWATCHED_S / 2 and self._is_watched():
+                heard_s = now_s
+            has_worker = now_s - heard_s < UNWATCHED_S and now_s - began_s < DECLARATION_S
 
     def _hold(self, fields: memoryview) -> None:
         began_ns = time.monotonic_ns()
@@ -75,9 +80,23 @@ class Boundaries:
         finally:
             fields[line.WAITS_AT] = 0
 
-    def _on_write(self) -> None:
+    def _tell_saving(self, paths: list[str]) -> None:
         if self._pid == os.getpid():
-            self._fields[line.SAVING] = 1
+            room = self._memory[line.FIELDS_BYTES :]
+            told = (
+                b"".join(os.fsencode(path) + b"\0" for path in paths)[-(len(room) - 2) :] + b"\0\0"
+            )
+            room[: len(told)] = told
+
+    def _is_watched(self) -> bool:
+        import fcntl
+
+        try:
+            with open(os.path.join(self._directory, line.LOCK), "rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def _ring(self) -> bool:
         try:
@@ -91,12 +110,13 @@ class Boundaries:
         if self._pid != os.getpid():
             import mmap
 
-            self._pid, zeros = os.getpid(), bytearray(8 * line.FIELD_COUNT)
+            self._pid, zeros = os.getpid(), bytearray(line.BOUNDARIES_BYTES)
             self._path = os.path.join(self._directory, line.BOUNDARIES, str(self._pid))
-            self._fields = memoryview(zeros).cast("q")
+            self._memory = memoryview(zeros)
             with contextlib.suppress(OSError, ValueError), open(self._path, "w+b", 0) as file:
                 file.write(zeros)
-                self._fields = memoryview(mmap.mmap(file.fileno(), len(zeros))).cast("q")
+                self._memory = memoryview(mmap.mmap(file.fileno(), len(zeros)))
+            self._fields = self._memory[: line.FIELDS_BYTES].cast("q")
         return self._fields
 
     def _working_directory(self) -> str:

@@ -15,9 +15,12 @@ GATE = "DISTROML_GATE"
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
 FILES, BOUNDARIES = "../../files", "../../keeping/boundaries"
 """From that directory: the working directory, and where each process that trains has a file named by its pid."""
-COUNT, PASSED_NS, WAITS_AT, SAVING, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(9)
-"""The 64-bit numbers in such a file; ``folder.boundaries`` explains them. The worker writes the last three."""
-FIELD_COUNT = 9
+COUNT, PASSED_NS, WAITS_AT, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(8)
+"""The 64-bit numbers that such a file begins with; ``folder.boundaries`` explains them. The worker writes the last three."""
+FIELDS_BYTES, BOUNDARIES_BYTES = 64, 4096
+"""After the numbers come the paths that threads are saving, each ended by NUL, and one more NUL."""
+LOCK = "../../keeping/lock"
+"""Held while a worker looks at the working directory."""
 FILE_CLOCK = 5
 """CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
 

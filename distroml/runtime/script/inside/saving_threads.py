@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from types import FrameType
     from typing import Any
 
-MAX_PATHS = 1024
+MAX_KINDS, MAX_PATHS = 1024, 16
 # Audit events, with the argument that names what is written: https://docs.python.org/3/library/audit_events.html
 _EVENTS = {"open": 0, "os.mkdir": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1}
 _RUNNERS = ("threading", "concurrent.futures.thread", "multiprocessing.pool")
@@ -30,16 +30,22 @@ class _Save:
 
     def __init__(self, function: FrameType) -> None:
         self.function, self.line = function, 0
-        self.paths: set[str] = set()
+        self.paths: list[str] = []
+        """The last ones, from the top of the working directory."""
+        self.kinds: set[str] = set()
         self.repeats = False
         """It writes the same again and again, as for a heartbeat: then it only saves while it is at that line."""
 
 
 class SavingThreads:
-    """Made by the thread that trains."""
+    """Made by the thread that trains.
 
-    def __init__(self, folder: str, on_write: Callable[[], None]) -> None:
-        self._folder, self._on_write = folder + os.sep, on_write
+    Args:
+        tell: is given the paths of all saves that are under way, before they are written.
+    """
+
+    def __init__(self, folder: str, tell: Callable[[list[str]], None]) -> None:
+        self._folder, self._tell = folder + os.sep, tell
         self._trainer = threading.get_ident()
         self._saves: dict[int, _Save] = {}
 
@@ -57,34 +63,43 @@ class SavingThreads:
         with contextlib.suppress(TypeError, ValueError, OSError):  # a descriptor, or a buffer
             path = os.path.abspath(os.fsdecode(path))
             if path.startswith(self._folder) and "/__pycache__" not in path:
-                self._note(thread, *os.path.split(path))
+                self._note(thread, path[len(self._folder) :])
 
-    def is_any_saving(self) -> bool:
+    def forget_idle(self) -> None:
+        """Called at each step by the thread that trains."""
         self._trainer = threading.get_ident()
         if not self._saves:
-            return False
-        innermost, found = sys._current_frames(), False
+            return
+        innermost = sys._current_frames()
         for thread, save in self._saves.copy().items():
             stack = list(_outwards(innermost.get(thread)))
             if save.function not in stack or any(map(_waits_for_work, stack)):
                 self._saves.pop(thread, None)
-            else:
-                found |= not save.repeats or save.function.f_lineno == save.line
-        return found
+            elif save.repeats and save.function.f_lineno != save.line:
+                save.paths = []
+        self._tell_all()
 
-    def _note(self, thread: int, directory: str, name: str) -> None:
+    def _note(self, thread: int, path: str) -> None:
         stack = _outwards(sys._getframe())
         *_, function = (one for one in stack if one.f_globals.get("__name__") not in _RUNNERS)
         save = self._saves.get(thread)
         if save is None or save.function is not function:
             save = self._saves[thread] = _Save(function)
-        # One write may be seen twice, as of torch.save and of the file that it opens.
-        path = os.path.join(directory.translate(_WITHOUT_DIGITS), name)
-        save.repeats |= path in save.paths and not _is_in_torch_save()
-        if len(save.paths) < MAX_PATHS:
-            save.paths.add(path)
-        save.line = function.f_lineno
-        self._on_write()
+        directory, name = os.path.split(path)
+        kind = os.path.join(directory.translate(_WITHOUT_DIGITS), name)
+        # torch.save is seen twice where it opens its file in Python, and directories are made just in case.
+        save.repeats |= (
+            kind in save.kinds
+            and not _is_in_torch_save()
+            and not os.path.isdir(self._folder + path)
+        )
+        if len(save.kinds) < MAX_KINDS:
+            save.kinds.add(kind)
+        save.line, save.paths = function.f_lineno, [*save.paths, path][-MAX_PATHS:]
+        self._tell_all()
+
+    def _tell_all(self) -> None:
+        self._tell([path for save in list(self._saves.values()) for path in save.paths])
 
 
 def _rewrites(flags: int) -> bool:

@@ -1,0 +1,117 @@
+"""The versions in a ledger: when each began, how long it has lasted, and why it is whole."""
+
+from __future__ import annotations
+
+import time
+
+from msgspec.structs import replace
+
+from distroml.model import Basis, Moment
+from distroml.runtime.folder import saves
+from distroml.runtime.folder.agreement import fallback_in
+from distroml.runtime.folder.boundaries import Ranks
+from distroml.runtime.folder.changes import Changes
+from distroml.runtime.folder.ledger import Ledger, Version
+from distroml.runtime.folder.saves import Written
+from distroml.runtime.folder.union import Entries
+
+
+class Recorder:
+    """Times are monotonic, and those of the look that found the changes."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._saved_ns = ledger.accepted_ns
+        self.save_count = 0
+        """Of what this generation has written."""
+
+    def record(
+        self, changes: Changes, entries: Entries, basis: Basis, ranks: Ranks, now_s: float
+    ) -> None:
+        """The directory was captured with these changes."""
+        ledger, last = self._ledger, self._ledger.versions[-1].moment
+        ledger.revision += 1
+        ledger.declared_ns = max(ledger.declared_ns, ranks.declared_ns)
+        if not changes.has_save:
+            ledger.versions[-1] = Version(last, entries)
+            if basis is Basis.DECLARATION:
+                self._confirm(basis, ranks)
+            return
+        # Other nodes have written their shares by the time of a boundary, not by that of this node's last write.
+        is_at_boundary = basis is Basis.STEP
+        began_s = now_s if is_at_boundary else time.monotonic() - changes.quiet_s
+        moment = Moment(
+            basis=basis,
+            since_s=max(began_s - ledger.began_s, last.until_s),
+            until_s=now_s - ledger.began_s,
+            first_step=ranks.steps + (not is_at_boundary),
+            last_step=ranks.steps,
+        )
+        ledger.versions.append(Version(moment, entries))
+        self.save_count += changes.saved_ns >= ledger.accepted_ns
+        self._saved_ns = changes.saved_ns
+        self._confirm(basis, ranks)
+
+    def prolong(self, ranks: Ranks, now_s: float) -> None:
+        """The newest version still holds."""
+        moment = self._change(until_s=now_s - self._ledger.began_s, last_step=ranks.steps)
+        is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
+        if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:
+            self._confirm(Basis.STEP, ranks)
+
+    def end(self, *, in_order: bool, is_final: bool) -> None:
+        """The newest version is what the scripts have left."""
+        self._change(is_final=is_final, **({"basis": Basis.END} if in_order else {}))
+        self._ledger.revision += 1
+
+    def withdraw_presumed(self, cut_short: Changes) -> None:
+        """Go back behind a version that no step has followed, if it looks like the first half of this save."""
+        ledger, newest = self._ledger, self._ledger.versions[-1]
+        before = fallback_in(ledger.moments, len(ledger.versions) - 1)
+        presumed = self._save_between(ledger.versions[before].entries, newest.entries)
+        if newest.moment.last_step and saves.continues(cut_short.save_since(0), presumed):
+            ledger.versions = ledger.versions[: before + 1]
+            ledger.settled = {
+                path: stamp
+                for path, stamp in ledger.settled.items()
+                if newest.entries.get(path) == ledger.entries.get(path)
+            }
+            ledger.revision += 1
+
+    def drop_fallback(self) -> None:
+        if self._ledger.fallback is not None:
+            self._ledger.fallback = None
+            self._ledger.revision += 1
+
+    def _confirm(self, basis: Basis, ranks: Ranks) -> None:
+        """Say why the newest version is whole, and learn from it how the scripts save."""
+        ledger = self._ledger
+        *earlier, newest = ledger.versions
+        if not earlier:
+            return
+        # Where steps tell, a presumed version may have been the first half of this save.
+        whole = [
+            one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
+        ]
+        pattern = saves.pattern_of(
+            self._save_between((whole or earlier)[-1].entries, newest.entries)
+        )
+        if basis is not Basis.PAUSE or not ranks.training:
+            ledger.saves = saves.with_pattern(ledger.saves, pattern)
+        self._change(basis=basis, pattern=saves.checksum(pattern))
+        ledger.revision += 1
+
+    def _change(self, **fields: object) -> Moment:
+        newest = self._ledger.versions[-1]
+        moment = replace(newest.moment, **fields)
+        self._ledger.versions[-1] = Version(moment, newest.entries)
+        return moment
+
+    def _save_between(self, before: Entries, after: Entries) -> list[Written]:
+        ongoing = self._ledger.logs | self._ledger.in_place
+        return [
+            Written(f"{path}/") if one.is_directory else Written(path, one.modified_ns)
+            for path, one in after.items()
+            if path not in ongoing
+            and (path not in before if one.is_directory else one != before.get(path))
+        ]
