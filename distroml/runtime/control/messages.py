@@ -365,6 +365,8 @@ class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
     number: int
     folder: KeptFolder = KeptFolder()
     problem: str = ""
+    former_code: str = ""
+    """If ``folder`` is that of the job that this one begins with: that job's code, whose blobs are here too."""
 
 
 class Exec(Struct, frozen=True, tag=True, kw_only=True):

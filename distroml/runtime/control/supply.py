@@ -11,7 +11,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from distroml.errors import StoreError
-from distroml.model import Checkpoint, KeptFolder
+from distroml.model import Checkpoint
 from distroml.reports import CHECKPOINT_ERRORS
 from distroml.runtime.control.messages import (
     CheckpointHere,
@@ -73,8 +73,8 @@ class Supply:
             error = CHECKPOINT_ERRORS.get(answer.kind, StoreError)
             raise error(answer.problem, checkpoint_step=checkpoint.step)
 
-    def files(self, request: FilesRequest, check: Callable[[], None]) -> KeptFolder:
-        """Return when the agent has done it, with the run's working directory as the log has it.
+    def files(self, request: FilesRequest, check: Callable[[], None]) -> FilesDone:
+        """Return when the agent has done it.
 
         Raises:
             StoreError: it cannot be done.
@@ -83,7 +83,7 @@ class Supply:
         assert isinstance(answer, FilesDone)
         if answer.problem:
             raise StoreError(answer.problem)
-        return answer.folder
+        return answer
 
     def _ask(self, request: Request, check: Callable[[], None]) -> Answer:
         with self._changed:

@@ -68,7 +68,7 @@ class Publisher:
         """
         try:
             request = KeepFolder(commit=self._commit_of(offer, generation))
-            self.committed = self._link.supply.files(request, check)
+            self.committed = self._link.supply.files(request, check).folder
         except (DistroMLError, OSError):
             self.failed, self._named = True, []
             raise
@@ -78,7 +78,9 @@ class Publisher:
 
     def listen(self, check: Check) -> None:
         """Hear what the other nodes have committed."""
-        self.committed = self._link.supply.files(NeedFolder(index=0, with_blobs=False), check)
+        self.committed = self._link.supply.files(
+            NeedFolder(index=0, with_blobs=False), check
+        ).folder
 
     def awaited(self) -> object:
         """Stands for the newest moments while not all nodes have agreed on them; None once they have."""

@@ -50,6 +50,7 @@ class Restorer:
         self._keeper: Keeper = site.keeper(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
         self._left: Left | None = None
+        self._former_code = ""
         self._lacks_blobs = False
         self._is_listed = False
         """Whether the directory is still as ``_left`` has it."""
@@ -155,7 +156,9 @@ class Restorer:
         supply = self._site.link.supply
         if self._lacks_blobs:
             supply.files(NeedCode(), self._check)
-        return supply.files(NeedFolder(index=index), self._check)
+        answer = supply.files(NeedFolder(index=index), self._check)
+        self._former_code = answer.former_code
+        return answer.folder
 
     def _take(self, folder: KeptFolder) -> int:
         site, ledger = self._site, self._ledger
@@ -206,14 +209,19 @@ class Restorer:
         ledger.logs = {path for part in folder.parts for path in part.logs}
         ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
         if is_inherited and not self._site.plan.spec.continues:
-            ledger.inherited_ns = max((one.modified_ns for one in entries.values()), default=0)
+            newest_ns = max((one.modified_ns for one in entries.values()), default=0)
+            ledger.inherited_ns = min(
+                newest_ns, file_time_ns() - 1
+            )  # an archive may bring any time
         same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
         ledger.saves = next((list(part.saves) for part in same), [])
 
     def _without_shipped(self, entries: Entries) -> Entries:
-        """What was submitted is what runs, whatever the other job had at those paths."""
-        code = self._site.code
-        hidden = {path for path, one in entries.items() if path in code and not one.is_directory}
+        """A shipped file that the other job has rewritten is a part of its save, unless it was submitted with other contents now."""
+        blobs, name = self._site.versions.blobs, self._former_code
+        former = union.by_path(blobs.read_tree(name)) if name else {}
+        changed = {path for path, entry in self._site.code.items() if entry != former.get(path)}
+        hidden = {path for path in changed & entries.keys() if not entries[path].is_directory}
         if self._join.rank == 0:
             say_of(hidden, "as submitted, and not as the other job left them")
         return {path: entry for path, entry in entries.items() if path not in hidden}

@@ -93,7 +93,7 @@ class FolderService:
 
         async def serve() -> None:
             try:
-                done = FilesDone(number=request.number, folder=await self._do(job_id, request))
+                done = await self._do(job_id, request)
             except Exception as error:
                 if not isinstance(error, DistroMLError | OSError):
                     _log.exception("job %s: a request for files failed", job_id)
@@ -110,9 +110,9 @@ class FolderService:
             self._sweep_at_s = time.monotonic() + SWEEP_S
             self._sweeping = self._start(self._sweep(runs_dir, busy))
 
-    async def _do(self, job_id: str, request: FilesRequest) -> KeptFolder:
+    async def _do(self, job_id: str, request: FilesRequest) -> FilesDone:
         job = await self._job(job_id, request.index if isinstance(request, NeedFolder) else 0)
-        folder = job.folder or KeptFolder()
+        folder, former_code = job.folder or KeptFolder(), ""
         match request:
             case NeedCode() if job.spec.code:
                 await self._supply(job.spec.code, job, job)
@@ -120,7 +120,11 @@ class FolderService:
                 source = job if job.folder else self._predecessor(job)
                 if source is not job:
                     folder = replace(source.folder or folder, since=0, set_aside=())
-                for name in folder.working_trees:  # in turn, since they share most of their blobs
+                    former_code = (
+                        (source.spec.code or "") if source.folder and job.spec.code else ""
+                    )
+                # In turn, since they share most of their blobs.
+                for name in filter(None, (*folder.working_trees, former_code)):
                     await self._supply(name, job, source)
             case KeepFolder(commit=commit) if commit.since >= folder.since:
                 named = {commit.base, *commit.part.trees, *(one.tree for one in commit.set_aside)}
@@ -131,8 +135,8 @@ class FolderService:
                     await self._blobs.spread(name, job)
                 # A refusal says that the run has gone on, which the worker is about to hear.
                 outcome = await self._propose(await self._measured(commit, job, folder))
-                return (await self._job(job_id, outcome.index)).folder or folder
-        return folder
+                folder = (await self._job(job_id, outcome.index)).folder or folder
+        return FilesDone(number=request.number, folder=folder, former_code=former_code)
 
     async def _measured(self, commit: CommitFolder, job: Job, folder: KeptFolder) -> CommitFolder:
         """With the sizes that count for the project's quota, which a worker could understate."""

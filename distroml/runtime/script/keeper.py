@@ -101,7 +101,10 @@ class Keeper:
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
         added = restart_words(
-            spec.on_restart if resumes else "", launch.folder, self.folder.is_foreign
+            spec.on_restart if resumes else "",
+            launch.folder,
+            self.folder.is_foreign,
+            self.view and self.view.path,
         )
         self.was_told_to_resume = bool(added)
         prepared, why_cold = self.reserve.take(launch)

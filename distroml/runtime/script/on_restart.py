@@ -13,12 +13,16 @@ from distroml.spec_scripts import command_of
 
 
 def restart_words(
-    on_restart: str, folder: Path, is_foreign: Callable[[str], bool] = lambda path: False
+    on_restart: str,
+    folder: Path,
+    is_foreign: Callable[[str], bool] = lambda path: False,
+    seen_as: Path | None = None,
 ) -> list[str]:
     """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a match there are no words.
 
     Args:
         is_foreign: whether a path came with the code or from another job, and was not written since. That is no save of this job.
+        seen_as: the path that the script knows the folder by, if that is another.
     """
     words = []
     for word in command_of(on_restart, "on_restart"):
@@ -26,11 +30,12 @@ def restart_words(
             name, pattern = (
                 re.split(r"(?<==)", word, maxsplit=1) if _is_option(word) else ("", word)
             )
-            found = glob.glob(pattern, root_dir=folder, recursive=True)
+            top = f"{seen_as}/" if pattern.startswith(f"{seen_as}/") else ""
+            found = glob.glob(pattern.removeprefix(top), root_dir=folder, recursive=True)
             matches = [one for one in found if not is_foreign(os.path.normpath(one))]
             if not matches:
                 return []
-            word = name + max(matches, key=_natural_order)
+            word = name + top + max(matches, key=_natural_order)
         words.append(word)
     return words
 

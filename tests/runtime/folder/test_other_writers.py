@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from distroml.commands import CancelJob
 from distroml.runtime.folder import changes
 from tests.runtime.folder.world import World, until
 
@@ -110,3 +111,16 @@ def test_a_shipped_file_that_is_not_kept_is_set_aside_before_it_comes_back(world
     rank.write({"state.db": "changed"})
     assert world.restart("a")[0].files == {"state.db": "shipped"}
     until(lambda: world.set_aside == {"1/a/state.db": "changed"}, "the commit")
+
+
+def test_a_job_that_continues_another_keeps_rewritten_shipped_files_unless_they_were_edited(
+    world: World,
+) -> None:
+    (rank,) = world.start("a", code={"state": "0", "settings": "old"})
+    rank.write({"state": "5", "settings": "rewritten", "model": "5"})
+    rank.finish()
+    world.log.ok(CancelJob(job_id="job-1", reason="asked"))
+    world.job_id = "job-2"
+    (rank,) = world.start("b", code={"state": "0", "settings": "new"}, continues="job-1")
+    assert rank.files == {"state": "5", "settings": "new", "model": "5"}
+    assert rank.folder.saved

@@ -106,7 +106,7 @@ class Rank:
     """A worker, which is also its own link, and its script."""
 
     def __init__(self, world: World, name: str, rank: int) -> None:
-        job, home = world.log.job(), world.root / name
+        job, home = world.log.job(world.job_id), world.root / name
         settings = SupervisorSettings(
             node=name, incarnation=1, host="", data_dir=home, store_dir=home
         )
@@ -169,7 +169,7 @@ class World:
     """One job on the nodes a, b and c."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.log = root, Log()
+        self.root, self.log, self.job_id = root, Log(), "job-1"
         self.durable = BlobDirectory(root / "durable")
         self.copies = {
             name: Copies(BlobDirectory(root / name / "blobs"), self.durable) for name in "abc"
@@ -205,7 +205,7 @@ class World:
                 for path, text in code.items()
             )
             fields["code"] = self.durable.put_tree(tree_of(entries))
-        self.log.ok(submit(script="train.py", **fields))
+        self.log.ok(submit(self.job_id, script="train.py", **fields))
         return self.restart(nodes)
 
     def restart(
@@ -215,9 +215,9 @@ class World:
         stayed = {rank: self.ranks[rank].script for rank in survivors}
         self._kill(but_for=survivors)
         with self._lock:
-            if before := self.log.job().generation_number:
-                self.log.ok(fail("job-1", before))
-            self.log.ok(form("job-1", before + 1, members(*nodes)))
+            if before := self.log.job(self.job_id).generation_number:
+                self.log.ok(fail(self.job_id, before))
+            self.log.ok(form(self.job_id, before + 1, members(*nodes)))
         self.ranks = [Rank(self, name, rank) for rank, name in enumerate(nodes)]
         for rank, script in stayed.items():
             self.ranks[rank].kill()
@@ -260,7 +260,7 @@ class World:
         self.until_committed(files, training=True)
 
     def _listed(self) -> dict[str, str]:
-        job = self.log.job()
+        job = self.log.job(self.job_id)
         if job.folder is None:
             return {}
         trees = {name: self.durable.read_tree(name) for name in job.folder.trees}

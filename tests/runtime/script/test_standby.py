@@ -5,6 +5,7 @@ import signal
 import sys
 import textwrap
 import time
+from pathlib import Path
 
 import pytest
 
@@ -138,6 +139,9 @@ def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, readi
     for step in (90, 100):
         (scene.folder / f"checkpoint-{step}").mkdir()
     assert restart_words("--resume other-*", scene.folder) == []
+    assert restart_words("/seen/checkpoint-*", scene.folder, seen_as=Path("/seen")) == [
+        f"/seen/{restart_words('checkpoint-*', scene.folder)[0]}"
+    ]
     scene.run(program, restart_words("--from=checkpoint-*", scene.folder))
     assert "--from=checkpoint-100" in capfd.readouterr().out
 
