@@ -63,12 +63,18 @@ def compare(
             for path in filter(may_be_ahead, found)
             if any(one.state.get(path, ())[:2] == found[path][:2] for one in history[at:])
         }
-        had, rest = (
-            {path: one for path, one in state.items() if path not in ahead}
-            for state in (past.state, found)
-        )
+        had, rest = (without(state, ahead.__contains__) for state in (past.state, found))
         compared.append(differences(had, rest))
     return compared
+
+
+def without(state: State, is_left_out: Callable[[str], bool]) -> State:
+    return {path: one for path, one in state.items() if not is_left_out(path)}
+
+
+def distance(unlike: Sequence[str]) -> tuple[int, int]:
+    """For telling the nearest state: contents count before times."""
+    return sum(": had " in one for one in unlike), len(unlike)
 
 
 def gone(before: State, after: State) -> set[tuple[str, bytes]]:
@@ -81,4 +87,4 @@ def gone(before: State, after: State) -> set[tuple[str, bytes]]:
 
 
 def _short(entry: tuple[str, bytes, int] | None) -> str:
-    return f"{entry[0]} of {len(entry[1])} bytes {entry[1][-20:]!r}" if entry else "nothing"
+    return f"{entry[0]} of {len(entry[1])} bytes {entry[1].rstrip(bytes(1))[-20:]!r}" if entry else "nothing"

@@ -72,6 +72,8 @@ class Recipe:
     """How long it computes before each half of a file."""
     lull_s: float
     """How long it computes between the first two files of a save."""
+    is_large: bool
+    """Its logs and maps count as many megabytes, which are copied less often."""
     deaths: tuple[Death, ...]
 
 
@@ -128,5 +130,6 @@ def recipe_of(seed: int) -> Recipe:
         step_s=pick((0.15, 0.4, 0.8)),
         write_s=pick((0, 0, 0.03, 0.15)),
         lull_s=3 if chance(0.08) else 0,
+        is_large=chance(0.3),
         deaths=tuple(deaths),
     )

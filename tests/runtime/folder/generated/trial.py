@@ -7,7 +7,7 @@ import os
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,7 @@ from distroml.runtime.control import console
 from distroml.runtime.folder.union import as_listed
 from distroml.trees import SET_ASIDE
 from tests.runtime.folder.generated import oracle
-from tests.runtime.folder.generated.clock import SCALE
+from tests.runtime.folder.generated.clock import SCALE, large_files
 from tests.runtime.folder.generated.exclusions import Restored, exclusion_of
 from tests.runtime.folder.generated.probe import state_of
 from tests.runtime.folder.generated.recipes import Death, Recipe, recipe_of
@@ -57,9 +57,10 @@ def try_seed(seed: int) -> Verdict:
         root = Path(name)
         with (root / "said").open("ab") as said, contextlib.closing(World(root)) as world:
             console.attach(said.fileno())
-            trial = _Trial(recipe_of(seed), world)
+            trial = _Trial(recipe := recipe_of(seed), world)
             try:
-                trial.play()
+                with large_files() if recipe.is_large else contextlib.nullcontext():
+                    trial.play()
             except Exception as error:  # the other seeds go on, and this one is told in full
                 trial.verdict.violations["exception"] = repr(error)
             finally:
@@ -163,25 +164,29 @@ class _Trial:
 
     def _restart(self, *, failed_at_start: bool) -> None:
         self._world.restart(self._nodes, failed_at_start=failed_at_start)
-        states, history = self._states(), self._history
-        found = states[self._nodes[0]]
-        for state in states.values():
-            if unlike := oracle.differences(found, state):
-                self._violate("nodes differ", "; ".join(unlike))
+        states = self._states()
         for node, before in self._disks.items():
             self._taken_back |= oracle.gone(before, states[node])
-        compared = oracle.compare(
-            history,
-            found,
-            lambda path: len(states) > 1 and is_only_appended_to(self._recipe, path),
-        )
-        at = min(reversed(range(len(history))), key=lambda at: len(compared[at]))
+
+        def may_be_ahead(path: str) -> bool:
+            return len(states) > 1 and is_only_appended_to(self._recipe, path)
+
+        for node, found in states.items():
+            self._check_state(node, found, may_be_ahead)
+        first, *others = (oracle.without(one, may_be_ahead) for one in states.values())
+        for other in others:
+            if unlike := oracle.differences(first, other):
+                self._violate("nodes differ", "; ".join(unlike))
+
+    def _check_state(self, node: str, found: State, may_be_ahead: Callable[[str], bool]) -> None:
+        history = self._history
+        compared = oracle.compare(history, found, may_be_ahead)
+        at = min(reversed(range(len(history))), key=lambda at: oracle.distance(compared[at]))
         same = [past for past, unlike in zip(history, compared, strict=True) if not unlike]
-        is_moved = self._disks.keys() != states.keys()
-        self._restored.append(Restored(self._recipe, same, list(self._signals), is_moved))
+        self._restored.append(Restored(self._recipe, same, list(self._signals), compared))
         lasted_s = (min(history[at].until_s, time.monotonic()) - history[at].since_s) / SCALE
         self.verdict.story.append(
-            f"restored {'near' if compared[at] else 'exactly'} state {at} ({history[at].what}), which lasted {lasted_s:.2f} s"
+            f"{node} has {'nearly ' * bool(compared[at])}state {at} ({history[at].what}), which lasted {lasted_s:.2f} s"
         )
         if compared[at]:
             self._violate("never had that state", "; ".join(compared[at]))
