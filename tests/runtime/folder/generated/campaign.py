@@ -16,7 +16,7 @@ PROCESSES = 4
 
 def verdicts_of(seeds: Iterable[int], processes: int = PROCESSES) -> Iterator[Verdict]:
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(processes, context, _prepare) as pool:
+    with ProcessPoolExecutor(processes, context, clock.speed_up) as pool:
         yield from pool.map(try_seed, seeds)
 
 
@@ -34,10 +34,6 @@ def figures_of(verdicts: Iterable[Verdict]) -> Counter[str]:
         }
         figures.update({name: int(holds) for name, holds in facts.items()})
         figures.update(f"violation: {kind}" for kind in one.violations)
-        figures.update(f"excluded: {rule}" for rule in set(one.excluded.values()))
+        if one.excluded:
+            figures[f"excluded: {one.excluded}"] += 1
     return figures
-
-
-def _prepare() -> None:
-    """A process that calls this has imported the product with this module."""
-    clock.speed_up()

@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType
 from unittest.mock import patch
 
+from distroml.runtime.folder import working
+
 SCALE = 0.2
 """For the times of scripts and product alike."""
 LARGE_BYTES_PER_S = 100
@@ -19,7 +21,7 @@ _SCALED = (
 
 
 def speed_up() -> None:
-    """Once, when the product is imported. Modules import these constants from each other by value."""
+    """Once. Modules import these constants from each other by value."""
     left = set(_SCALED)
     for module in _modules():
         for constant in vars(module).keys() & _SCALED:
@@ -38,4 +40,4 @@ def large_files() -> Iterator[None]:
 
 
 def _modules() -> list[ModuleType]:
-    return [one for name, one in sys.modules.items() if name.startswith("distroml.runtime.folder.")]
+    return [one for name, one in sys.modules.items() if name.startswith(f"{working.__package__}.")]

@@ -72,6 +72,20 @@ def without(state: State, is_left_out: Callable[[str], bool]) -> State:
     return {path: one for path, one in state.items() if not is_left_out(path)}
 
 
+def pause_around(
+    history: Sequence[Past], at: int, is_ongoing: Callable[[str], bool]
+) -> tuple[float, float]:
+    """Since when and until when all files but the ongoing ones were as in this state."""
+    state = without(history[at].state, is_ongoing)
+
+    def furthest(pasts: Sequence[Past]) -> Past:
+        return [*itertools.takewhile(lambda one: without(one.state, is_ongoing) == state, pasts)][
+            -1
+        ]
+
+    return furthest(history[at::-1]).since_s, furthest(history[at:]).until_s
+
+
 def distance(unlike: Sequence[str]) -> tuple[int, int]:
     """For telling the nearest state: contents count before times."""
     return sum(": had " in one for one in unlike), len(unlike)
@@ -87,4 +101,8 @@ def gone(before: State, after: State) -> set[tuple[str, bytes]]:
 
 
 def _short(entry: tuple[str, bytes, int] | None) -> str:
-    return f"{entry[0]} of {len(entry[1])} bytes {entry[1].rstrip(bytes(1))[-20:]!r}" if entry else "nothing"
+    return (
+        f"{entry[0]} of {len(entry[1])} bytes {entry[1].rstrip(bytes(1))[-20:]!r}"
+        if entry
+        else "nothing"
+    )

@@ -27,7 +27,9 @@ _counts = {"operation": 0, "step": 0}
 _pipes: dict[str, int] = {}
 
 
-def run(told: dict[str, Any], on_step: Callable[[], None], on_saved: Callable[[], None]) -> NoReturn:
+def run(
+    told: dict[str, Any], on_step: Callable[[], None], on_saved: Callable[[], None]
+) -> NoReturn:
     global RANK, LOCAL_RANK, WORLD_SIZE
     RANK, nodes = told["rank"], told["nodes"]
     LOCAL_RANK, WORLD_SIZE = nodes[:RANK].count(nodes[RANK]), len(nodes)

@@ -89,6 +89,10 @@ def is_only_appended_to(recipe: Recipe, path: str) -> bool:
     return name.startswith((*stems, *(_parts(recipe) if recipe.layout == "appended" else ())))
 
 
+def is_written_in_each_step(recipe: Recipe, path: str) -> bool:
+    return path.rpartition("/")[2].startswith((recipe.names["log"], recipe.names["map"]))
+
+
 def _parts(recipe: Recipe) -> list[str]:
     return [recipe.names[one] for one in ("first", "second", "third")[: recipe.parts]]
 
@@ -152,19 +156,19 @@ def _places(recipe: Recipe) -> str:
 def _saving(recipe: Recipe) -> str:
     layout, meet = recipe.layout, recipe.is_sharded and "barrier('save')"
     is_staged = layout in ("staged", "swapped")
+    key = "key + '~'" if is_staged else "key"
     put = {
         "appended": "write(place(key, part, ME), encode(n, value), 'ab')",
         "mapped": "do(maps[part].__setitem__, slice(None), encode(n, value))\nmaps[part].flush()",
     }.get(
         layout,
-        f"{'write_and_rename' if recipe.renames else 'write'}(place({'key + chr(126)' if is_staged else 'key'}, part, ME), encode(n, value))",
+        f"{'write_and_rename' if recipe.renames else 'write'}(place({key}, part, ME), encode(n, value))",
     )
     return _block(
         "def save(n, values):",
         "key = key_of(n)",
         recipe.rotation == "before" and _rotation(recipe, recipe.keeps - 1),
-        layout in _IN_DIRECTORIES
-        and _lines(f"if LOCAL_RANK == 0:\n    make(OUT + key{' + chr(126)' * is_staged})", meet),
+        layout in _IN_DIRECTORIES and _lines(f"if LOCAL_RANK == 0:\n    make(OUT + {key})", meet),
         _block(
             "for part, value in zip(PARTS, values):",
             recipe.lull_s and f"if part in PARTS[1:2]:\n    compute({recipe.lull_s})",
@@ -181,7 +185,7 @@ def _saving(recipe: Recipe) -> str:
         recipe.rotation == "after" and _lines(_rotation(recipe, recipe.keeps), meet),
         recipe.declares == "first" and "if RANK == 0:\n    saved()",
         recipe.declares == "all" and "saved()",
-    ).replace("chr(126)", "'~'")
+    )
 
 
 def _rotation(recipe: Recipe, keeps: int) -> str:

@@ -9,19 +9,24 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from distroml.runtime.control import console
 from distroml.runtime.folder.union import as_listed
-from distroml.trees import SET_ASIDE
+from distroml.trees import SET_ASIDE, Entry
 from tests.runtime.folder.generated import oracle
 from tests.runtime.folder.generated.clock import SCALE, large_files
-from tests.runtime.folder.generated.exclusions import Restored, exclusion_of
+from tests.runtime.folder.generated.exclusions import rule_for
 from tests.runtime.folder.generated.probe import state_of
 from tests.runtime.folder.generated.recipes import Death, Recipe, recipe_of
 from tests.runtime.folder.generated.running import Event, Point, Run, await_end
-from tests.runtime.folder.generated.source import is_only_appended_to, source_of
+from tests.runtime.folder.generated.source import (
+    is_only_appended_to,
+    is_written_in_each_step,
+    source_of,
+)
 from tests.runtime.folder.world import World
 
 if TYPE_CHECKING:
@@ -37,8 +42,8 @@ class Verdict:
     story: list[str] = field(default_factory=list)
     violations: dict[str, str] = field(default_factory=dict)
     """By kind."""
-    excluded: dict[str, str] = field(default_factory=dict)
-    """The name of the rule, by the kind of violation."""
+    excluded: str = ""
+    """The rule that excuses its wrong end."""
     has_lost_node: bool = False
     has_resumed: bool = False
     is_right: bool = False
@@ -75,11 +80,13 @@ class _Trial:
         self.verdict = Verdict(recipe)
         self._script = world.root / "train.py"
         self._history: list[oracle.Past] = []
-        self._signals: list[Event] = []
+        self._signs: list[list[Event]] = []
+        """For each state, the steps and declarations of its run."""
         self._disks: dict[str, State] = {}
         """Of the nodes that live, as the last scripts left them."""
         self._taken_back: set[tuple[str, bytes]] = set()
-        self._restored: list[Restored] = []
+        self._rule = ""
+        """That would excuse the state which was restored last."""
         self._right: dict[int, Any] = {}
 
     def play(self) -> None:
@@ -91,6 +98,7 @@ class _Trial:
         assert len(points) == len(self._nodes), undisturbed.events("error")
         self._world.start(self._nodes)
         deaths, error = list(recipe.deaths), ""
+        # As script/membership.py does it.
         for _ in range(len(deaths) + MAX_FAILURES):
             death = deaths[0] if deaths else None
             run = self._run(death, _point_of(death, points) if death else ())
@@ -100,8 +108,7 @@ class _Trial:
             elif errors := run.events("error"):
                 verdict.story.append(f"failed: {errors[0].value}")
                 for rank in self._world.ranks:
-                    by_itself = rank.join.rank in {one.rank for one in errors}
-                    if by_itself:
+                    if rank.join.rank in {one.rank for one in errors}:
                         rank.folder.leave_failed(by_itself=True)
                 failed_at_start = not run.events("step") and errors[0].value != error
                 error = errors[0].value
@@ -111,9 +118,12 @@ class _Trial:
                 break
             self._restart(failed_at_start=failed_at_start)
         for rank in self._world.ranks:
-            rank.finish() if rank.script.returncode == 0 else rank.kill()
+            if not rank.script.stdin.closed and rank.script.returncode == 0:
+                rank.finish()
         if verdict.is_right_on_plain_disk and not verdict.is_right:
-            self._violate("worse than a plain disk", error or "it ends with another result")
+            verdict.excluded = self._rule
+            if not self._rule:
+                self._violate("worse than a plain disk", error or "it ends with another result")
         if lost := self._taken_back - set(self._set_aside()):
             self._violate("lost", ", ".join(sorted(path for path, _ in lost)))
 
@@ -133,9 +143,9 @@ class _Trial:
                     rank.kill()
         self._disks = self._states()
         states = run.events("state")
-        if states or not self._history:
-            self._history += oracle.history_of(start, states)
-        self._signals += run.events("step", "saved", "death")
+        history = oracle.history_of(start, states)
+        self._history += history
+        self._signs += [run.events("step", "saved")] * len(history)
         self.verdict.story.append(f"on {self._nodes}: began at steps {run.by_rank('began')}")
         if run.events("death"):
             self.verdict.story.append(
@@ -154,7 +164,6 @@ class _Trial:
         verdict.story.append(
             f"plain disk: began at {run.by_rank('began')}, right: {verdict.is_right_on_plain_disk} {run.by_rank('error') or ''}"
         )
-        self._restored = []
         if death.lost in self._disks:
             verdict.has_lost_node = True
             verdict.story.append(f"node {death.lost} is lost")
@@ -182,8 +191,13 @@ class _Trial:
         history = self._history
         compared = oracle.compare(history, found, may_be_ahead)
         at = min(reversed(range(len(history))), key=lambda at: oracle.distance(compared[at]))
-        same = [past for past, unlike in zip(history, compared, strict=True) if not unlike]
-        self._restored.append(Restored(self._recipe, same, list(self._signals), compared))
+        is_ongoing = partial(is_written_in_each_step, self._recipe)
+        rules = (
+            rule_for(*oracle.pause_around(history, same, is_ongoing), self._signs[same])
+            for same, unlike in enumerate(compared)
+            if not unlike
+        )
+        self._rule = next(filter(None, rules), "")
         lasted_s = (min(history[at].until_s, time.monotonic()) - history[at].since_s) / SCALE
         self.verdict.story.append(
             f"{node} has {'nearly ' * bool(compared[at])}state {at} ({history[at].what}), which lasted {lasted_s:.2f} s"
@@ -192,10 +206,7 @@ class _Trial:
             self._violate("never had that state", "; ".join(compared[at]))
 
     def _violate(self, kind: str, text: str) -> None:
-        if rule := exclusion_of(kind, self._restored):
-            self.verdict.excluded[kind] = rule
-        else:
-            self.verdict.violations.setdefault(kind, text)
+        self.verdict.violations.setdefault(kind, text)
 
     def _states(self) -> dict[str, State]:
         return {rank.plan.node: state_of(str(rank.folder.path)) for rank in self._world.ranks}
@@ -204,7 +215,7 @@ class _Trial:
         """What is still on the nodes, and then what is committed: it moves in that direction."""
         world = self._world
         for rank in world.ranks:
-            for path in Path(rank.run.set_aside).glob("*/*/**/*"):
+            for path in rank.run.set_aside.glob("*/*/**/*"):
                 with contextlib.suppress(OSError):
                     contents = bytes(path.readlink()) if path.is_symlink() else path.read_bytes()
                     yield str(path.relative_to(rank.run.set_aside)).split("/", 2)[2], contents
@@ -217,7 +228,7 @@ class _Trial:
                 if entry.path.startswith(SET_ASIDE):
                     yield entry.path.split("/", 3)[3], self._contents(entry)
 
-    def _contents(self, entry: Any) -> bytes:
+    def _contents(self, entry: Entry) -> bytes:
         return entry.link.encode() or self._world.durable.path(entry.blob).read_bytes()
 
     def _new_path(self) -> Path:
