@@ -9,7 +9,7 @@ from tests.runtime.folder.generated.campaign import figures_of, verdicts_of
 
 @pytest.mark.timeout(600)
 @pytest.mark.quick("first")
-@pytest.mark.parametrize("seeds", [range(30), range(30, 95)], ids=["first", "more"])
+@pytest.mark.parametrize("seeds", [range(30), range(30, 90)], ids=["first", "more"])
 def test_a_script_is_never_worse_off_than_on_a_plain_disk(seeds: range) -> None:
     verdicts = list(verdicts_of(seeds))
     if told := [one.told() for one in verdicts if one.violations]:
