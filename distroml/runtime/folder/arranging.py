@@ -25,6 +25,7 @@ class Arrangement:
     Args:
         spared: paths that stay as they are on disk.
         in_log: files that need not be set aside here, since the log has them or has seen them replaced.
+        only_grown: the spared files were only appended to, which has left the times of their directories as ``entries`` has them.
     """
 
     def __init__(
@@ -35,9 +36,10 @@ class Arrangement:
         *,
         spared: Collection[str],
         in_log: Entries,
+        only_grown: bool = False,
     ) -> None:
         self._site, self._ledger, self._entries = site, ledger, entries
-        self._spared, self._in_log = spared, in_log
+        self._spared, self._in_log, self._only_grown = spared, in_log, only_grown
         files = {path for path, entry in entries.items() if not entry.is_directory}
         code = {path: one for path, one in site.code.items() if files.isdisjoint(parents_of(path))}
         self._wanted = without_clashes(code | entries)
@@ -121,7 +123,7 @@ class Arrangement:
     def _date_directories(self, touched: list[str], shipped_ns: int) -> None:
         """Last, since making a file changes the time of its directory. Those with spared files have theirs."""
         root = self._site.run.files
-        spared = {one for path in self._spared for one in parents_of(path)}
+        spared = {one for path in self._spared if not self._only_grown for one in parents_of(path)}
         changed = {one for path in touched for one in parents_of(path)}
         written = {one for path in self._entries for one in (path, *parents_of(path))}
         for path in changed - spared - written if shipped_ns else ():

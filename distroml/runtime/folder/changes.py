@@ -130,7 +130,7 @@ class Finder:
         """While the scripts run: find out which files are open, and which of those belong to no save."""
         ledger, closed = self._ledger, {}
         for path in list(ledger.standing):
-            if self._is_closed(path):
+            if self._is_closed(path) and writers.are_well():  # a map that a death closed stays one
                 del ledger.standing[path]
                 ledger.in_place.discard(path)
         for path, stamp in list(changes.written.items()):

@@ -59,6 +59,7 @@ class Keeper:
         self.recorder = Recorder(ledger)
         self._pauses = Pauses()
         self._ongoing_due_s = self._hold_due_s = self._retry_s = 0.0
+        self._every_s = EVERY_S
         self.has_unkept_save = False
         self.is_waiting = False
         """Whether it expects to keep something soon."""
@@ -82,20 +83,20 @@ class Keeper:
                 self._boundaries.release(ranks)
         if asks and (ranks.declares or not all(one.hold_at > one.steps for one in ranks.training)):
             self._boundaries.release(ranks)
-            self._boundaries.ask(self._boundaries.read(), self._stride(now_s))
+            self._boundaries.ask(self._boundaries.read(), self._stride(changes, now_s))
 
     def assess(self) -> Left:
         """Once they have ended: whether that was in the middle of a save."""
         return doubts.assess(self._ledger, self.finder, self._boundaries.read(), self._writers)
 
-    def keep_left(self, left: Left, *, copies_ongoing: bool = True, is_final: bool = True) -> bool:
+    def keep_left(self, left: Left, *, is_final: bool = True) -> bool:
         """Make what the scripts have left the newest version; False where that cannot be done.
 
         Args:
             is_final: all scripts of the node have ended.
         """
         ranks, now_s, changes = self._boundaries.read(), time.monotonic(), left.changes
-        if changes.has_save or (changes and copies_ongoing):
+        if changes:
             entries = self._capture(partial(self.capturer.capture, changes))
             if entries is None and self.problem is None and is_final:  # a directory was left out
                 changes = self.finder.find()
@@ -124,7 +125,8 @@ class Keeper:
             self._pauses.see(now_s, changes.quiet_s, changes.saved_ns)
         else:
             self._pauses.settle()
-            self.recorder.prolong(ranks, now_s)
+            # Other nodes would put their newer saves beside logs and maps that are not copied yet.
+            self.recorder.prolong(ranks, now_s, lasts=not changes or self._ledger.node_count == 1)
         is_late = now_s - self._ledger.began_s >= START_S
         if ranks.training or is_late or self.recorder.save_count >= START_SAVES:
             self.recorder.drop_fallback()
@@ -136,6 +138,8 @@ class Keeper:
             return False
         if changes.has_save:
             return not doubts.awaits_declaration(self._ledger, ranks)
+        if self.recorder.shares_maps(changes) and age_s(ranks.passed_ns) < QUIET_S:
+            return True  # the stride says how often
         return bool(changes) and (now_s >= self._ongoing_due_s or ranks.are_held)
 
     def _is_overdue(self, now_s: float) -> bool:
@@ -196,9 +200,12 @@ class Keeper:
             return False
         return self._take(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, ranks, now_s)
 
-    def _stride(self, now_s: float) -> int:
+    def _stride(self, changes: Changes, now_s: float) -> int:
         """Nodes that rewrite files in each step must keep the same steps. Powers of two give that without a word between them."""
         ledger = self._ledger
+        if self.recorder.shares_maps(changes) and not changes.has_save:
+            steps_per_s = self._boundaries.read().steps / max(now_s - ledger.began_s, RESTLESS_S)
+            return 1 << int(math.log2(max(1.0, steps_per_s * self._every_s)))
         last = ledger.versions[-1].moment
         elapsed_s = now_s - ledger.began_s - last.since_s
         was_one_step = last.basis is Basis.STEP and last.last_step == last.first_step
@@ -228,7 +235,7 @@ class Keeper:
             partial(
                 self.capturer.capture,
                 changes,
-                is_still=partial(self._is_still, changes, basis, is_held=is_held),
+                is_still=partial(self._is_still, changes, basis, ranks),
                 frozen=release,
                 catch_s=RESTLESS_S if is_busy else 0.0,
                 checks_maps=not (is_held or is_overdue or ranks.declares),
@@ -237,7 +244,8 @@ class Keeper:
         )
         held_s = (released_s or time.monotonic()) - now_s if is_held else 0.0
         copy_s = _size_bytes(changes, changes.ongoing) / BYTES_PER_S
-        self._ongoing_due_s = now_s + max(EVERY_S, copy_s, ONGOING_PARTS * held_s)
+        self._every_s = max(EVERY_S, copy_s, ONGOING_PARTS * held_s)
+        self._ongoing_due_s = now_s + self._every_s
         self._hold_due_s = max(self._hold_due_s, now_s + SAVE_PARTS * held_s)
         if entries is None:
             return False
@@ -246,10 +254,14 @@ class Keeper:
         self.has_unkept_save = self.is_waiting = False
         return True
 
-    def _is_still(self, changes: Changes, basis: Basis, *, is_held: bool) -> bool:
-        if is_held:
+    def _is_still(self, changes: Changes, basis: Basis, before: Ranks) -> bool:
+        if before.are_held:
             ranks = self._boundaries.read()
             return ranks.are_held and (basis is Basis.PAUSE or not changes.is_being_saved(ranks))
+        # The copy of a map must not have a later step in it than its moment says.
+        is_dated = basis is not Basis.DECLARATION and self.recorder.shares_maps(changes)
+        if is_dated and any(one.steps != before.steps for one in self._boundaries.read().training):
+            return False
         if basis in (Basis.PAUSE, Basis.PATTERN) and changes.ongoing:
             time.sleep(STILL_S)
         # A process that is killed closes its files like one that is done with them.

@@ -32,14 +32,21 @@ class Recorder:
         ledger, last = self._ledger, self._ledger.versions[-1].moment
         ledger.revision += 1
         ledger.declared_ns = max(ledger.declared_ns, ranks.declared_ns)
-        if not changes.has_save:
+        # Unlike a log, a map does not have its earlier contents in it.
+        has_new_map = self.shares_maps(changes) and any(
+            path not in ledger.entries or entries[path].blob != ledger.entries[path].blob
+            for path in ledger.in_place & entries.keys()
+        )
+        if not (changes.has_save or has_new_map):
             ledger.versions[-1] = Version(last, entries)
+            self.prolong(ranks, now_s)
             if basis is Basis.DECLARATION:
                 self._confirm(basis, ranks)
             return
         # Other nodes have written their shares by the time of a boundary, not by that of this node's last write.
-        is_at_boundary = basis is Basis.STEP
-        began_s = now_s if is_at_boundary else time.monotonic() - changes.quiet_s
+        is_at_boundary = basis is Basis.STEP and (ranks.are_held or not has_new_map)
+        quiet_s = 0.0 if has_new_map else changes.quiet_s
+        began_s = now_s if is_at_boundary else time.monotonic() - quiet_s
         moment = Moment(
             basis=basis,
             since_s=max(began_s - ledger.began_s, last.until_s),
@@ -48,13 +55,19 @@ class Recorder:
             last_step=ranks.steps,
         )
         ledger.versions.append(Version(moment, entries))
-        self.save_count += changes.saved_ns >= ledger.accepted_ns
+        self.save_count += changes.has_save and changes.saved_ns >= ledger.accepted_ns
         self._saved_ns = changes.saved_ns
         self._confirm(basis, ranks)
 
-    def prolong(self, ranks: Ranks, now_s: float) -> None:
-        """The newest version still holds."""
-        moment = self._change(until_s=now_s - self._ledger.began_s, last_step=ranks.steps)
+    def shares_maps(self, changes: Changes) -> bool:
+        """Whether there are maps, which have to be of the same step as the files of other nodes."""
+        return self._ledger.node_count > 1 and not self._ledger.in_place.isdisjoint(changes.ongoing)
+
+    def prolong(self, ranks: Ranks, now_s: float, *, lasts: bool = True) -> None:
+        """No save has followed the newest version. With ``lasts``, it still holds."""
+        if lasts:
+            self._change(until_s=now_s - self._ledger.began_s, last_step=ranks.steps)
+        moment = self._ledger.versions[-1].moment
         is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
         if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:
             self._confirm(Basis.STEP, ranks)

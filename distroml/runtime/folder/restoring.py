@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Collection
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from distroml.runtime.folder.arranging import Arrangement
 from distroml.runtime.folder.code import fetching, place
 from distroml.runtime.folder.doubts import Left
 from distroml.runtime.folder.holding import file_time_ns
-from distroml.runtime.folder.keeper import BYTES_PER_S, Keeper
+from distroml.runtime.folder.keeper import Keeper
 from distroml.runtime.folder.layout import Check
 from distroml.runtime.folder.ledger import Ledger, Version, load, store
 from distroml.runtime.folder.notices import say_of, say_set_aside
@@ -103,12 +104,7 @@ class Restorer:
         """Commit this node's part, and return a log index at which other nodes will see it."""
         site, ledger, left = self._site, self._ledger, self._left
         if left is not None and not left.doubt:
-            # A long log is not worth the wait: it stays on this node, and the others get an earlier part of it.
-            is_short = all(
-                stamp.size_bytes <= BYTES_PER_S or path in ledger.in_place
-                for path, stamp in left.changes.ongoing.items()
-            )
-            if not self._keeper.keep_left(left, copies_ongoing=is_short):
+            if not self._keeper.keep_left(left):
                 self._left = left._replace(doubt="its newest files could not be copied")
             with contextlib.suppress(OSError):  # a full disk may have room once files are gone
                 store(site.run, ledger)
@@ -174,8 +170,16 @@ class Restorer:
         if is_inherited:
             entries = self._without_shipped(entries)
         in_log = ledger.entries if ledger.committed == ledger.revision else ledger.base
-        set_aside = self._arrange(entries, self._spared(entries), in_log)
-        ledger.set_aside |= taken
+        set_aside = self._arrange(
+            entries, self._spared(entries), in_log, only_grown=not self._has_survivors
+        )
+        # A node that lives may have moved a newer version from its disk, under the same name.
+        others = set(self._join.nodes) - {site.plan.node}
+        ledger.set_aside |= {
+            path: one
+            for path, one in taken.items()
+            if path.split("/")[1] not in others and not os.path.lexists(site.run.set_aside / path)
+        }
         set_aside += [path.split("/", 2)[2] for path in taken if self._join.node_rank == 0]
         doubt = self._left.doubt if self._left else ""
         self._say(set_aside, _FAILED if falls_back else doubt)
@@ -248,14 +252,23 @@ class Restorer:
         )
         return set(changes.ongoing) if is_chosen and not changes.has_save else set()
 
-    def _arrange(self, entries: Entries, spared: Collection[str], in_log: Entries) -> list[str]:
+    def _arrange(
+        self,
+        entries: Entries,
+        spared: Collection[str],
+        in_log: Entries,
+        *,
+        only_grown: bool = False,
+    ) -> list[str]:
         """Returns the paths of what was set aside."""
         site, ledger = self._site, self._ledger
         listing = (
             self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
         )
         self._is_listed = False
-        arrangement = Arrangement(site, ledger, entries, spared=spared, in_log=in_log)
+        arrangement = Arrangement(
+            site, ledger, entries, spared=spared, in_log=in_log, only_grown=only_grown
+        )
         try:
             arrangement.make(listing, self._check)
         except MissingBlob:
