@@ -40,18 +40,22 @@ class Patterns:
         from pathspec import GitIgnoreSpec
 
         lines = _composed(_text_of(file)).splitlines()
-        patterns = []
+        patterns, for_git = [], []
         for number, line in enumerate(lines, 1):
             try:
-                patterns += list(GitIgnoreSpec.from_lines([line]).patterns)
+                parsed = list(GitIgnoreSpec.from_lines([line]).patterns)
             except ValueError:
                 if file.name == IGNORE_FILE:  # git passes over such lines in its own files
                     told = f"{file}, line {number}: {line!r} is no pattern; write it as in a .gitignore."
                     raise InvalidSpec(told, field="code") from None
+                continue
+            patterns += parsed
+            if _counts_for_git(line):
+                for_git += parsed
         self._spec = GitIgnoreSpec(patterns)
         self._negated = [line[1:].rstrip(" /") for line in lines if line.startswith("!")]
-        self.names_git = any(line.strip().strip("/") == ".git" for line in lines)
-        """Whether a line is for ``.git`` itself; one such as ``*`` is not."""
+        self.names_git = any(map(GitIgnoreSpec(for_git).match_file, (".git/", ".git/HEAD")))
+        """Whether a line leaves out ``.git``; a catch-all such as ``*`` does not."""
 
     def ignores(self, path: str) -> bool | None:
         """Whether a path is ignored: False if a ``!`` line re-includes it, None if no line
@@ -61,6 +65,11 @@ class Patterns:
     def may_bring_back_from(self, directory: str) -> bool:
         """Whether an ignored directory, which may be a whole dataset, has to be searched."""
         return any(_may_match_below(line, _composed(directory)) for line in self._negated)
+
+
+def _counts_for_git(line: str) -> bool:
+    """A catch-all begins a list of the files that are wanted. Only a ``!`` line that spells ``.git`` brings that back."""
+    return ".git" in line if line.startswith("!") else bool(line.strip().strip("*/"))
 
 
 def _may_match_below(pattern: str, directory: str) -> bool:

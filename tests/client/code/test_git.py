@@ -37,12 +37,14 @@ SUBMODULE = (
 )
 SITUATIONS = {
     "clean": ("", "no changes"),
-    "edited": ("echo 2 >>train.py; rm src/model.py; echo >'né w.py'; chmod +x notes", "4 changed"),
+    "edited": ("echo 2 >>train.py; echo >'né w.py'; chmod +x notes", "3 changed"),
     "staged": (
-        "echo 2 >>train.py; git mv src/model.py net.py; echo 0 >>net.py; git add -A; echo 3 >>train.py;"
+        "echo 2 >>train.py; git mv src/model.py net.py; git add -A;"
         "echo 1 >later.py; git add -N later.py",
         "4 changed",
     ),
+    "deleted": ("rm src/model.py", "1 changed file"),
+    "edited after staging": ("echo 2 >>train.py; git add -A; echo 3 >>train.py", "1 changed file"),
     "file for directory": ("rm -r src notes; echo >src; mkdir notes; echo >notes/a", "4 changed"),
     "detached and tagged": ("git tag -am one v1; git tag light; git checkout -q --detach", "no ch"),
     "long ids": ("git config core.abbrev 11; git checkout -qb ada/idée", "on ada/idée"),
@@ -86,6 +88,13 @@ SITUATIONS = {
         "1 changed file",
     ),
 }
+BINARY = {
+    "deleted": ("diff HEAD", "diff"),
+    "file for directory": ("diff HEAD", "diff"),
+    "edited after staging": ("diff", "diff --cached"),
+    "conflict": ("diff",),
+}
+"""The questions whose answers would show contents that stay behind."""
 
 
 @pytest.fixture
@@ -142,6 +151,9 @@ def test_git_gives_the_same_answers(repo: Path, tmp_path: Path, situation: str) 
     assert note in pack(repo).notes()[-1]
     ask(repo, "status")
     for question in QUESTIONS:
+        if question in BINARY.get(situation, ()):
+            assert "Binary files" in ask(job, question)[1], question
+            question += " --name-status"
         assert ask(job, question) == ask(repo, question), question
     assert ask(job, "rev-parse --show-toplevel") == (0, f"{job}\n")
     assert b"past secret" not in all_objects(job)
@@ -159,10 +171,8 @@ def test_a_subdirectory_is_the_top_and_keeps_the_commit(repo: Path, tmp_path: Pa
     commit = ask(repo, "rev-parse HEAD")[1]
     record = f"commit {commit}branch main\ndirectory src/\n M model.py\n"
     assert (job / shipping.RECORD).read_text() == record
-    assert (
-        pack(repo / "src").notes()[-1]
-        == f"Git: commit {commit[:7]} on main, 1 changed file in src/"
-    )
+    note = pack(repo / "src").notes()[-1]
+    assert note.startswith(f"Git: commit {commit[:7]} on main, 1 changed file in src/. ")
 
 
 @pytest.mark.parametrize("rules", ["", "*"])
@@ -202,6 +212,53 @@ def test_what_is_left_out_stays_out(repo: Path, tmp_path: Path) -> None:
     assert ask(job, "diff HEAD")[1].count("Binary files") == 2
     assert ask(job, "remote get-url origin") == (0, "https://example.org/a.git\n")
     assert pack(repo).notes()[-1].endswith("3 changed files (not counting 6 left out)")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "git add keys; rm keys",
+        "git add keys; echo >keys",
+        "git add keys; git update-index --assume-unchanged keys; echo >keys",
+        "git add keys; git update-index --skip-worktree keys; echo >keys",
+        "mv keys notes; git add notes; git show HEAD:notes >notes",
+        f"{COMMIT}; echo .env >.gitignore; mv keys .env",
+        f"{COMMIT}; git rm -q keys",
+        f"{COMMIT}; git mv keys blank; echo >blank",
+        f"{COMMIT}; rm keys; mkdir keys; echo >keys/a",
+    ],
+)
+def test_removed_contents_stay_behind(repo: Path, tmp_path: Path, script: str) -> None:
+    shell(repo, f"echo hunter2 >keys; {script}")
+    job = unpacked(repo, tmp_path / "job")
+    assert b"hunter2" not in all_objects(job)
+    for question in ("diff HEAD", "diff", "diff --cached", "status"):
+        assert ask(job, question)[0] == 0, question
+
+
+def test_the_note_names_committed_versions_that_go_along(repo: Path) -> None:
+    shell(repo, "rm notes; echo >new; git add new")
+    assert pack(repo).notes()[-1].endswith("2 changed files")
+    shell(repo, "echo >train.py")
+    assert pack(repo).notes()[-1].partition("3 changed files. ")[2] == (
+        "The committed version of train.py goes along too; to send nothing of git, add the line .git to .distromlignore."
+    )
+    shell(repo, f"for f in a b c d; do echo $f >$f; done; {COMMIT}; echo | tee a b c d")
+    assert "versions of a, b, c and 1 more go along" in pack(repo).notes()[-1]
+
+
+@pytest.mark.parametrize(
+    ("lines", "goes"),
+    [
+        *((one, False) for one in ("/.git", "**/.git", ".git*", ".git/**", ".git/*", ".*", ".*/")),
+        *((f"{one}\n!train.py", True) for one in ("*", "**", "/*", "*/", "**/*")),
+        *((one, True) for one in (".github", "*.git/x", "# .git", "!.git", ".*\n!.git")),
+        *((one, False) for one in (".*\n!.gitignore", "*\n.git\n!*/", ".git\n!.*")),
+    ],
+)
+def test_any_line_for_git_keeps_it_back_but_a_catch_all(repo: Path, lines: str, goes: bool) -> None:
+    write(repo, texts={".distromlignore": lines})
+    assert pack(repo).has(".git/HEAD") == goes
 
 
 def test_a_large_earlier_version_stays_behind(

@@ -21,13 +21,19 @@ class Tracked(NamedTuple):
     blobs: set[str]
     """The committed and staged versions of changed files, which ``git diff`` reads."""
     withheld: set[str]
-    """Those of them that are also the contents of a file that is left out."""
+    """Those of them that the user may have meant to keep back: the contents of files that are left out or deleted, and
+    staged versions that are not on disk."""
+    earlier: dict[str, str]
+    """The committed versions of shipped files that have changed, by path. No others go along that are not on disk."""
 
 
-def tracked(checkout: Checkout, left_out: Set[str], submodules: Set[str]) -> Tracked:
+def tracked(
+    checkout: Checkout, files: Set[str], left_out: Set[str], submodules: Set[str]
+) -> Tracked:
     """The job's index. In it, a file that is left out is as it was committed.
 
     Args:
+        files: those that are shipped.
         left_out: tracked paths that are no part of the code.
         submodules: paths that get a repository of their own, which git can look into.
     """
@@ -41,13 +47,23 @@ def tracked(checkout: Checkout, left_out: Set[str], submodules: Set[str]) -> Tra
             is_repository = entry.mode == SUBMODULE and entry.path in submodules
             is_as_staged = letters[1] == " " and not is_repository
             index.append(IndexEntry(*entry[:4], is_as_staged, intent_to_add=letters == " A"))
-    blobs, private = set(), set()
+    blobs, private, deleted = set(), set(), set()
     for entry in (*committed.values(), *checkout.index):
         if entry.path in left_out:
             private.add(entry.oid)
         elif entry.path in status and entry.mode != SUBMODULE:
             blobs.add(entry.oid)
-    return Tracked(index, blobs, blobs & private)
+            if entry.path not in files:
+                deleted.add(entry.oid)
+    changed = status.keys() & files
+    on_disk = {
+        entry.oid
+        for entry in checkout.index
+        if entry.path in changed and status[entry.path][1] == " " and not entry.assume_unchanged
+    }
+    earlier = {path: committed[path].oid for path in changed & committed.keys()}
+    allowed = (on_disk | (set(earlier.values()) - deleted)) - private
+    return Tracked(index, blobs, blobs - allowed, earlier)
 
 
 def untracked(checkout: Checkout, files: Collection[str]) -> tuple[list[str], set[str]]:

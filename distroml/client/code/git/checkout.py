@@ -41,6 +41,7 @@ class Checkout:
     """Its ref; empty if HEAD is detached."""
     commit: Commit
     index: Sequence[IndexEntry]
+    """``assume_unchanged`` is set for all that ``git status`` does not compare with the disk."""
     status: Mapping[str, str]
     """The two letters of ``git status --short`` for each tracked file that has changed."""
     settings: Mapping[str, str]
@@ -55,14 +56,15 @@ def read(directory: Path) -> Checkout:
     status = ("status", "--porcelain", "-z", "--no-renames", "-uno", "--ignore-submodules=dirty")
     listed = run(directory, "config", "-z", "--get-regexp", _SETTINGS, may_find_nothing=True)
     settings = (record.partition("\n") for record in _records(listed))
+    staged = _rows(run(directory, "ls-files", "-z", "--stage", "-v"))
     return Checkout(
         prefix=prefix,
         algorithm=algorithm,
         branch=_text(directory, "symbolic-ref", "--quiet", "HEAD"),
         commit=_commit(directory, oid, prefix, algorithm) if oid else Commit(),
         index=[
-            IndexEntry(path, int(mode, 8), blob, int(stage))
-            for (mode, blob, stage), path in _rows(run(directory, "ls-files", "-z", "--stage"))
+            IndexEntry(path, int(mode, 8), blob, int(stage), assume_unchanged=tag not in "HM")
+            for (tag, mode, blob, stage), path in staged
         ],
         status={
             record[3:].removeprefix(prefix): record[:2]

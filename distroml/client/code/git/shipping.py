@@ -15,7 +15,7 @@ from distroml.client.code.git import changes, checkout, formats
 from distroml.client.code.git.checkout import Checkout
 from distroml.client.code.git.formats import Object
 from distroml.client.code.git.program import GitFailed
-from distroml.client.code.ignoring import asked_of_git
+from distroml.client.code.ignoring import IGNORE_FILE, asked_of_git
 from distroml.trees import Entry
 
 RECORD: Final = ".git/SUBMITTED"
@@ -23,6 +23,8 @@ RECORD: Final = ".git/SUBMITTED"
 MAX_BLOB_BYTES: Final = 4 * 1024**2
 MAX_BLOBS_BYTES: Final = 32 * 1024**2
 """Limits for the earlier versions of changed files: of one, and of all in a repository."""
+MAX_NAMED: Final = 3
+"""Files that the note names."""
 _OWN_FILES: Final = ("__pycache__/", "/.distroml/")
 """What Python and DistroML put into every working directory."""
 
@@ -81,6 +83,7 @@ class _Maker:
         self._nested: set[str] = set()
         self._changed: dict[str, str] = {}
         self._changed_left_out: set[str] = set()
+        self._with_earlier: list[str] = []
 
     def add_nested(self, path: str, git_dir: str) -> None:
         try:
@@ -101,16 +104,21 @@ class _Maker:
         found = checkout.read(self._root)
         self._add(found, "", ".git")
         self.shipped.files[RECORD] = _record(found, self._changed)
-        self.shipped.notes.insert(0, _note(found, len(self._changed), len(self._changed_left_out)))
+        note = _note(found, len(self._changed), len(self._changed_left_out))
+        note += _earlier_note(sorted(self._with_earlier))
+        self.shipped.notes.insert(0, os.fsencode(note).decode(errors="replace"))
 
     def _add(self, found: Checkout, base: str, git_dir: str) -> None:
         directory = self._root / base
         left_out = self._left_out(found, base)
         submodules = {one.removeprefix(base) for one in self._nested if one.startswith(base)}
-        tracked = changes.tracked(found, left_out, submodules)
         own = [path.removeprefix(base) for path in self._files if path.startswith(base)]
+        tracked = changes.tracked(found, set(own), left_out, submodules)
         new, rules = _new_files_and_rules(directory, found, own)
         objects, replaced = _blobs(directory, tracked, found.algorithm)
+        self._with_earlier += [
+            base + path for path, oid in tracked.earlier.items() if oid in objects
+        ]
         files = _repository(found, tracked, objects, replaced, rules)
         self.shipped.files |= {f"{git_dir}/{name}": data for name, data in files.items()}
         self.shipped.directories.append(f"{git_dir}/refs/tags")
@@ -240,7 +248,18 @@ def _note(found: Checkout, changed: int, left_out: int) -> str:
         note += f" in {found.prefix}"
     if left_out:
         note += f" (not counting {left_out:,} left out)"
-    return os.fsencode(note).decode(errors="replace")
+    return note
+
+
+def _earlier_note(paths: Sequence[str]) -> str:
+    """A committed version may hold what the user has just taken out of the file, such as a key."""
+    if not paths:
+        return ""
+    named = ", ".join(paths[:MAX_NAMED])
+    if len(paths) > MAX_NAMED:
+        named += f" and {len(paths) - MAX_NAMED:,} more"
+    what = f"versions of {named} go" if len(paths) > 1 else f"version of {named} goes"
+    return f". The committed {what} along too; to send nothing of git, add the line .git to {IGNORE_FILE}."
 
 
 def _file_of(lines: Sequence[str]) -> bytes:
