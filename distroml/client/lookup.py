@@ -8,6 +8,7 @@ from enum import Enum, auto
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound
 from distroml.model import TERMINAL
+from distroml.model.lineage import Link, not_continued
 
 PAGE = 1000
 MAX_NAME = 63
@@ -40,6 +41,7 @@ def choose(reference: str, jobs: Iterable[Json], use: Use, project: str | None, 
     """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
 
     Args:
+        jobs: newest first, as the API lists them.
         project: a name counts only in this one, since other teams use the same names.
         tell: is told which of several jobs was taken.
 
@@ -77,8 +79,8 @@ def _of_name(name: str, named: Sequence[Json], use: Use, tell: Tell) -> Json:
     if len(named) == 1:
         return named[0]
     active = [job for job in named if job.get("status") not in _OVER]
-    continued = {job.get("spec", {}).get("continues") for job in named}
-    last = [job for job in named if job["job_id"] not in continued]
+    ids = not_continued(map(_link, named))
+    last = [job for job in named if job["job_id"] in ids]
     if use is not Use.DELETE and not active and len(last) == 1:
         tell(f"{len(named)} jobs have the name {name}; {last[0]['job_id']} continues the others.")
         return last[0]
@@ -88,6 +90,12 @@ def _of_name(name: str, named: Sequence[Json], use: Use, tell: Tell) -> Json:
         f"{len(named)} jobs have the name {name}; {active[0]['job_id']} is the one that is active."
     )
     return active[0]
+
+
+def _link(job: Json) -> Link:
+    """Nodes of earlier versions do not say whether a job has files."""
+    spec, has_files = job.get("spec", {}), job.get("has_files", True)
+    return Link(job["job_id"], spec.get("continues"), bool(spec.get("script")), has_files)
 
 
 def _check_prefix(reference: str, found: Json, known: Iterable[Json]) -> None:

@@ -11,6 +11,7 @@ from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, PermissionDenied
 from distroml.model import Job
+from distroml.model.lineage import Link, not_continued
 from distroml.runtime.blobs.possession import Sender
 from distroml.spec import JobSpec
 from distroml.store_urls import LOCAL, is_within, parse_data_url, parse_store
@@ -75,8 +76,11 @@ def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
     own = [job for job in state.jobs.values() if job.project == project]
     named = [job for job in own if reference in (job.name, job.run_id)]
     active = [job for job in named if not job.terminal]
-    continued = {job.spec.continues for job in named}
-    last = [job for job in named if job.job_id not in continued]
+    ids = not_continued(
+        Link(job.job_id, job.spec.continues, job.spec.script is not None, job.folder is not None)
+        for job in sorted(named, key=lambda job: job.submit_index, reverse=True)
+    )
+    last = [job for job in named if job.job_id in ids]
     return active or last or [job for job in own if job.job_id.startswith(reference)]
 
 

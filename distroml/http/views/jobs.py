@@ -194,6 +194,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     datasets: Annotated[
         list[PinView], Meta(description="the registered datasets that it trains on")
     ] = []
+    has_files: Annotated[
+        bool, Meta(description="whether the cluster has stored a script's files as this job's own")
+    ] = False
     spec: JobSpec
 
 
@@ -281,6 +284,7 @@ def job_view(
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         layout=layout_view(job),
         datasets=pin_views(job),
+        has_files=job.folder is not None,
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
     )

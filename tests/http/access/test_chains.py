@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.commands import CancelJob
+from distroml.client.lookup import Use, choose
+from distroml.commands import CancelJob, CommitFolder, FinishRun
+from distroml.errors import InvalidRequest
+from distroml.model import FolderPart, JobStatus
 from tests.http.access.tenants import JOB, MARKER, Tenants
 from tests.http.access.test_outsiders import plain, submit
 from tests.http.node import Api, Reply
@@ -24,6 +27,46 @@ async def test_a_foreign_job_is_as_good_as_none(tenants: Tenants, field: str, na
 async def test_a_member_of_both_projects_is_told_why_not(tenants: Tenants) -> None:
     refused = await submit(tenants, "root", project="speech", after=JOB)
     assert "is in project 'vision', not in 'speech'" in refused.json["detail"]
+
+
+def ran(api: Api, job_id: str, *, saves: bool = True) -> None:
+    api.node.run(job_id)
+    if saves:
+        part = FolderPart(node="a", node_rank=0, sequence=1, tree="ab" * 32)
+        save = CommitFolder(job_id=job_id, generation=1, since=1, base="", node_count=1, part=part)
+        assert not api.node.apply(save).error
+    api.node.apply(FinishRun(job_id=job_id, generation=1, status=JobStatus.COMPLETED, reason="ok"))
+
+
+@pytest.mark.parametrize("field", ["after", "continues"])
+@pytest.mark.parametrize("started", [False, True])
+async def test_a_name_passes_over_a_job_that_had_no_files_to_continue(
+    api: Api, field: str, started: bool
+) -> None:
+    async def meant() -> tuple[str, str]:
+        jobs = (await api.get("/api/jobs")).json["jobs"]
+        reply = await api.call("POST", "/api/jobs", json={"after": "train"})
+        shown = choose("train", jobs, Use.CONTINUE, None, lambda _: None)
+        return reply.json.get("detail") or reply.json["spec"]["after"], shown["job_id"]
+
+    api.node.submit("prep", name="prep", **SCRIPT)
+    ran(api, "prep")
+    api.node.submit("old", name="train", **SCRIPT, **{field: "prep"})
+    if started:
+        ran(api, "old", saves=False)
+    else:
+        api.node.apply(CancelJob(job_id="old", reason="asked"))
+    api.node.submit("new", name="train", continues="old", **SCRIPT)
+    ran(api, "new")
+    assert await meant() == ("new", "new")
+    api.node.submit("other", name="train", **SCRIPT, **{field: "prep"})
+    ran(api, "other")
+    assert (
+        "fits 2 jobs"
+        in (await api.call("POST", "/api/jobs", json={"after": "train"})).json["detail"]
+    )
+    with pytest.raises(InvalidRequest, match="ambiguous"):
+        await meant()
 
 
 async def test_names_and_prefixes_become_ids(api: Api) -> None:
