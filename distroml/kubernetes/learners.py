@@ -8,7 +8,7 @@ import time
 
 import msgspec
 
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, InvalidRequest
 from distroml.kubernetes import scaling
 from distroml.kubernetes.clients import Cluster, Kubernetes
 
@@ -55,6 +55,12 @@ class Autoscaler:
     async def _needed(self, replicas: int, nodes: list[scaling.Node]) -> int:
         bounds = self._bounds
         max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
-        demand = await self._cluster.demand(max_slots)
+        try:
+            demand = await self._cluster.demand(max_slots, bounds.learner_slots)
+        except InvalidRequest as error:
+            if error.field != "node_slots":
+                raise
+            demand = await self._cluster.demand(max_slots)  # a node of an earlier version
         with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
-        return scaling.needed(bounds, replicas, demand["slots"], nodes, with_workers)
+        one_node = demand.get("one_node", ())
+        return scaling.needed(bounds, replicas, demand["slots"], nodes, with_workers, one_node)

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from distroml.model import NodeStatus
+from distroml.model import GONE, NodeStatus
 
 STATEFUL_SET: Final = "distroml-learner"
 MAX_LEARNERS: Final = 512
@@ -60,23 +60,48 @@ def learner_name(ordinal: int) -> str:
 
 def other_slots(nodes: Sequence[Node]) -> int:
     """What nodes outside of the StatefulSet offer."""
-    return sum(
-        node.slots
-        for node in nodes
-        if node.ordinal is None and node.status is NodeStatus.ALIVE and not node.unfit
-    )
+    return sum(node.slots for node in _others(nodes))
+
+
+def _others(nodes: Sequence[Node]) -> list[Node]:
+    usable = (node for node in nodes if node.status is NodeStatus.ALIVE and not node.unfit)
+    return [node for node in usable if node.ordinal is None]
+
+
+def _to_hold(bounds: Bounds, sizes: Sequence[int], nodes: Sequence[Node]) -> int:
+    """The learners that it takes to put each of these jobs on the first node with room, other nodes before learners."""
+    up = {node.ordinal: node for node in nodes if node.status not in GONE}
+    others = [node.slots - node.slots_used for node in _others(nodes)]
+    free = others + [
+        up[ordinal].slots - up[ordinal].slots_used if ordinal in up else bounds.learner_slots
+        for ordinal in range(bounds.max_learners)
+    ]
+    learners = 0
+    for size in sizes:
+        at = next((at for at, slots in enumerate(free) if slots >= size), None)
+        if at is not None:
+            free[at] -= size
+            learners = max(learners, at + 1 - len(others))
+    return learners
 
 
 def needed(
-    bounds: Bounds, replicas: int, slots_wanted: int, nodes: Sequence[Node], with_workers: Set[str]
+    bounds: Bounds,
+    replicas: int,
+    slots_wanted: int,
+    nodes: Sequence[Node],
+    with_workers: Set[str],
+    one_node: Sequence[int] = (),
 ) -> int:
     """Enough learners for the jobs within the bounds, and at least all up to the last busy one.
 
     Args:
         with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
             but hold its state.
+        one_node: the slots of each job that waits for them on one node. What several nodes have left is of no use to it.
     """
     for_jobs = math.ceil((slots_wanted - other_slots(nodes)) / bounds.learner_slots)
+    for_jobs = max(for_jobs, _to_hold(bounds, one_node, nodes))
     busy = {node.name for node in nodes if node.slots_used} | with_workers
     kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)
     return max(bounds.min_learners, min(for_jobs, bounds.max_learners), *kept)

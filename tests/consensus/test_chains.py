@@ -11,7 +11,7 @@ from distroml.commands.housekeeping import PurgeJobs
 from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.consensus.state import decode_state, encode_state
 from distroml.model import FolderPart, JobStatus
-from distroml.runtime.coordinator.demand import slots_wanted
+from distroml.runtime.coordinator.demand import demand_of
 from distroml.runtime.coordinator.queue_window import contenders, present_part
 from distroml.selection import Selection
 from distroml.spec import InitFrom
@@ -59,7 +59,7 @@ def test_a_job_waits_out_of_line_until_the_other_has_completed() -> None:
     start(scene.log, "one")
     scene.submitted("two", workers=2, priority=9, after="one").submitted("small", workers=1)
     assert scene.job("two").reason == "waiting for job one (name-one) to complete"
-    assert slots_wanted(scene.log.state, 100) == 2
+    assert demand_of(scene.log.state, 100).slots == 2
     assert [one.action.job_id for one in scene.step()] == ["small"]
     cancel(scene.log, "small")
     scene.log.state = decode_state(encode_state(scene.log.state))

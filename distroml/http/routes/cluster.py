@@ -25,7 +25,7 @@ from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views import cluster as views
 from distroml.model import GONE, NodeStatus
-from distroml.runtime.coordinator.demand import slots_wanted
+from distroml.runtime.coordinator.demand import demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
 """Time within which another leader must be seen; shorter than clients wait for an answer."""
@@ -52,18 +52,31 @@ class DemandQuery(Read, frozen=True, kw_only=True):
         int,
         Meta(ge=0, le=2**31, description="what the cluster can grow to; larger jobs do not count"),
     ] = 2**31
+    node_slots: Annotated[
+        Annotated[int, Meta(ge=1, le=2**31)] | None,
+        Meta(
+            description="those of a node that it adds; jobs that need more on one node do not count"
+        ),
+    ] = None
 
 
-class DemandView(Struct, frozen=True):
+class DemandView(Struct, frozen=True, omit_defaults=True):
     """What jobs would use, within their quotas, if there were enough nodes."""
 
     slots: Annotated[int, Meta(description="those in use included")]
+    one_node: Annotated[
+        list[int],
+        Meta(
+            description="for each of these jobs that waits for slots on one node, the fewest that it needs"
+        ),
+    ] = []
 
 
 async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
     """The slots that jobs want. It looks at every job, so it runs in a thread."""
-    slots = await asyncio.to_thread(slots_wanted, call.services.state(), query.max_slots)
-    return json_response(DemandView(slots))
+    state = call.services.state()
+    demand = await asyncio.to_thread(demand_of, state, query.max_slots, query.node_slots)
+    return json_response(DemandView(demand.slots, demand.one_node))
 
 
 async def get_nodes(call: Call, query: Read) -> web.StreamResponse:

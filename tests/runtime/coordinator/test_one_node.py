@@ -8,7 +8,7 @@ import pytest
 
 from distroml import commands as c
 from distroml.commands.pausing import PreemptRun, ReleaseSlots
-from distroml.runtime.coordinator.demand import slots_wanted
+from distroml.runtime.coordinator.demand import demand_of
 from distroml.runtime.coordinator.queue_window import queue_window
 from distroml.spec import Resources
 from tests.builders import drain, form, members, node
@@ -62,7 +62,7 @@ def test_one_that_no_node_could_hold_says_so_and_holds_nothing_up() -> None:
     scene = cluster(a=2, b=2).submitted(**together(3)).submitted("job-2", **together(3))
     scene.submitted("small", workers=1)
     assert "small" in queue_window(scene.log.state, window=2).jobs
-    assert slots_wanted(scene.log.state, 100) == 1
+    assert demand_of(scene.log.state, 100, node_slots=2).slots == 1
     assert only(scene.step(), c.FormGeneration).job_id == "small"
     assert "the largest node has 2, so other jobs go first" in why_waiting(scene)["job-1"]
 
