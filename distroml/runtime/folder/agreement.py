@@ -58,6 +58,18 @@ def is_presumed(histories: Sequence[History], choice: Choice) -> bool:
     return any(one[at].basis is Basis.PAUSE for one, at in zip(histories, choice, strict=True))
 
 
+def may_have_gone_on(histories: Sequence[History], choice: Choice) -> bool:
+    """Whether a node was lost in a short pause between two steps. Nobody saw whether its save went on after that."""
+    chosen = (one[at] for one, at in zip(histories, choice, strict=True))
+    return any(
+        one.basis is Basis.PAUSE
+        and one.last_step
+        and not one.is_final
+        and one.until_s - one.since_s < PATIENCE_S
+        for one in chosen
+    )
+
+
 def fallback(histories: Sequence[History], choice: Choice) -> Choice | None:
     """The common moment before a presumed one; None: the start of the generation."""
     return agreed(
@@ -109,8 +121,12 @@ def _share_a_time(moment: Moment, other: Moment) -> bool:
 def _has_saved_along(own: History, other: Moment) -> bool:
     """Whether the other node's moment came with an earlier save of the same files as the last one of ``own``."""
     *earlier, moment = own
+    # Otherwise it is taken for a share of whichever save it is nearer to.
+    is_before = (
+        other.basis is Basis.STEP and other.first_step <= moment.last_step < moment.first_step
+    )
+    within_s = QUIET_S if is_before else min(QUIET_S, abs(moment.since_s - other.since_s))
     return other.basis is not Basis.START and any(
-        one.pattern == moment.pattern
-        and abs(one.since_s - other.since_s) < min(QUIET_S, abs(moment.since_s - other.since_s))
+        one.pattern == moment.pattern and abs(one.since_s - other.since_s) < within_s
         for one in earlier
     )

@@ -65,9 +65,12 @@ class Recorder:
 
     def prolong(self, ranks: Ranks, now_s: float, *, lasts: bool = True) -> None:
         """No save has followed the newest version. With ``lasts``, it still holds."""
+        moment, until_s = self._ledger.versions[-1].moment, now_s - self._ledger.began_s
         if lasts:
-            self._change(until_s=now_s - self._ledger.began_s, last_step=ranks.steps)
-        moment = self._ledger.versions[-1].moment
+            self._change(until_s=until_s, last_step=ranks.steps)
+            # A pause counts after a node's loss only if the log says that it was long.
+            is_long_now = moment.until_s < moment.since_s + saves.PATIENCE_S <= until_s
+            self._ledger.revision += moment.basis is Basis.PAUSE and is_long_now
         is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
         if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:
             self._confirm(Basis.STEP, ranks)

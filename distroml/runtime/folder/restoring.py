@@ -203,6 +203,8 @@ class Restorer:
             return fallback, None, True
         histories = agreement.histories_of(folder)
         choice = agreement.agreed(histories)
+        if choice is not None and folder.since and agreement.may_have_gone_on(histories, choice):
+            choice = agreement.fallback(histories, choice)
         if choice is not None and agreement.is_presumed(histories, choice):
             fallback = union.union_at(folder, trees, agreement.fallback(histories, choice))
         return union.union_at(folder, trees, choice), fallback, False

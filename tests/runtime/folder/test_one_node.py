@@ -11,7 +11,16 @@ from collections.abc import Callable
 import pytest
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.folder import capturing, doubts, keeper, versions, witness, working
+from distroml.runtime.folder import (
+    agreement,
+    capturing,
+    doubts,
+    keeper,
+    saves,
+    versions,
+    witness,
+    working,
+)
 from distroml.runtime.folder.layout import locked
 from tests.runtime.folder.world import World, bounded, until
 
@@ -157,10 +166,29 @@ def test_a_presumed_save_stays_unless_the_script_then_fails_at_its_start(
     world.save(rank, {"vocabulary": "1"})
     rank.write({"model": "1"})
     world.until_committed({"model": "1"})
-    assert world.restart(nodes)[0].files == {"vocabulary": "1", "model": "1"}
+    assert world.restart("a")[0].files == {"vocabulary": "1", "model": "1"}
+    until(lambda: world.log.job().folder.parts[0].fallback, "the commit of the fallback")
+    world.until_committed({"model": "1"})
     assert world.restart(nodes, failed_at_start=True)[0].files == {"vocabulary": "1"}
     assert "the script failed at its start" in said()
     until(lambda: "1" in world.set_aside.values(), "the model to be set aside")
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_a_lost_node_may_have_gone_on_saving_after_a_short_pause(
+    world: World, is_long: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patience_s = saves.QUIET_S + 0.5 if is_long else 600
+    for module in (agreement, saves):
+        monkeypatch.setattr(module, "PATIENCE_S", patience_s)
+    (rank,) = world.start("a")
+    world.step()
+    rank.write({"model": "1"})
+    world.until_committed({"model": "1"})
+    if is_long:
+        newest = lambda: world.log.job().folder.parts[0].moments[-1]  # noqa: E731
+        until(lambda: newest().until_s - newest().since_s >= patience_s, "the pause to count")
+    assert world.restart("b")[0].files == ({"model": "1"} if is_long else {})
 
 
 @pytest.mark.parametrize(
