@@ -26,7 +26,7 @@ LOOKS = """
         "readable": list(filter(is_readable, json.loads(os.environ["PATHS"]))),
         "planted": planted_in_memory(),
         "status": re.findall(r"(?:CapPrm|NoNewPrivs):\\s(\\w+)", Path("/proc/self/status").read_text()),
-        "open": [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir() if one.is_file()],
+        "open": [(os.path.realpath(one), one.stat().st_uid) for one in Path("/proc/self/fd").iterdir() if one.is_file()],
         "traceparent": os.environ["TRACEPARENT"],
         "oom": int(Path("/proc/self/oom_score_adj").read_text()),
     }))
