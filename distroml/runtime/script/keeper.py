@@ -104,7 +104,7 @@ class Keeper:
             spec.on_restart if resumes else "",
             launch.folder,
             self.folder.is_foreign,
-            self.view and self.view.path,
+            self.view.path if self.view else None,
         )
         self.was_told_to_resume = bool(added)
         prepared, why_cold = self.reserve.take(launch)

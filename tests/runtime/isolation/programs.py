@@ -34,12 +34,13 @@ LOOKS = """
         from distroml.runtime.training.builtin import BuiltinAdapter as Adapter
 """
 LEAVES_FILES = """
-    import os, time
+    import distroml, os, time
     from pathlib import Path
     for folder in (Path.cwd(), Path.home(), "/tmp", "/var/tmp", "/dev/shm"):
         path = Path(folder, os.environ["DISTROML_JOB_ID"])
         path.write_text("of speech")
         path.chmod(0o666)
+        distroml.saved()  # or the directory would stay, with the only copy of the file
         print("left", path)
     time.sleep(170)
 """
