@@ -126,9 +126,8 @@ class Folder:
                 return
             except (DistroMLError, OSError) as error:
                 site.say_uncommitted(error)
-                if (
-                    getattr(error, "errno", 0) == errno.EDQUOT
-                ):  # unlike a full disk, this is permanent
+                # Unlike a full disk, too many files are permanent.
+                if isinstance(error, OSError) and error.errno == errno.EDQUOT:
                     break
             if time.monotonic() >= ends_s:
                 break
