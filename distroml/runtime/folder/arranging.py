@@ -67,7 +67,7 @@ class Arrangement:
         ]
         times = (one.modified_ns - CODE_AGE_NS for one in self._entries.values())
         shipped_ns = min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
-        for entry in missing:
+        for entry in sorted(missing, key=_age):
             check()
             self._place(entry, shipped_ns)
         self._date_directories([*touched, *(entry.path for entry in missing)], shipped_ns)
@@ -128,9 +128,14 @@ class Arrangement:
         written = {one for path in self._entries for one in (path, *parents_of(path))}
         for path in changed - spared - written if shipped_ns else ():
             _date(root / path, shipped_ns)
-        for path, entry in self._entries.items():
-            if entry.is_directory and path not in spared and path not in self._spared:
-                _date(root / path, entry.modified_ns)
+        for entry in sorted(self._entries.values(), key=_age):
+            if entry.is_directory and entry.path not in spared and entry.path not in self._spared:
+                _date(root / entry.path, entry.modified_ns)
+
+
+def _age(entry: Entry) -> int:
+    """Times of change cannot be set, and some scripts go by those. So they are at least made in the right order."""
+    return entry.modified_ns
 
 
 def _date(path: os.PathLike[str], modified_ns: int) -> None:

@@ -75,6 +75,11 @@ class Changes:
         """Whether a thread that has made some of them has more to write."""
         return any(path in self.written or path in self.made for path in ranks.saving)
 
+    def omit_open(self) -> None:
+        for path in self.open:
+            del self.written[path], self.listing.files[path]
+        self.open = set()
+
     def save_since(self, at_ns: int) -> list[Written]:
         made = [Written(f"{path}/") for path, one in self.made.items() if one.changed_ns >= at_ns]
         return made + [
@@ -234,7 +239,10 @@ class Finder:
     ) -> bool:
         """Whether it has been open for so long, and is so unlike a part of a save, that saves cannot wait for it."""
         ledger, opened_ns = self._ledger, self._ledger.opened[path]
-        others = (one.changed_ns for name, one in changes.written.items() if name != path)
+        shape = shape_of(path)  # those of its own kind are written beside it
+        others = (
+            one.changed_ns for name, one in changes.written.items() if shape_of(name) != shape
+        )
         outlasted_s = (max(others, default=0) - opened_ns) / 1e9
         is_old = age_s(opened_ns) >= PATIENCE_S
         if is_complete(path, file.descriptor, file.stamp.size_bytes) is False:

@@ -187,6 +187,9 @@ class Keeper:
         has_stepped = ranks.steps > ledger.versions[-1].moment.last_step + 1
         by_pauses = not ranks.training or (has_stepped and self._is_overdue(now_s))
         needed_s = self._pauses.needed_s(now_s) if by_pauses else QUIET_S
+        if by_pauses and self._is_overdue(now_s) and self._never_closes_all(changes):
+            changes.omit_open()
+            needed_s = 0
         if needed_s == 0:
             return self._take(changes, Basis.PAUSE, ranks, now_s, is_busy=True)
         since_ns = max(ranks.passed_ns, ledger.accepted_ns)
@@ -199,6 +202,11 @@ class Keeper:
         ):
             return False
         return self._take(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, ranks, now_s)
+
+    def _never_closes_all(self, changes: Changes) -> bool:
+        """Such a directory has no moment between two saves, and hours of work would go back with its last one."""
+        are_new = bool(changes.open) and changes.open.isdisjoint(self._ledger.entries)
+        return are_new and saves.are_results(changes.open, changes.written.keys() - changes.open)
 
     def _stride(self, changes: Changes, now_s: float) -> int:
         """Nodes that rewrite files in each step must keep the same steps. Powers of two give that without a word between them."""

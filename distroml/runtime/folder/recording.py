@@ -112,6 +112,7 @@ class Recorder:
         pattern = saves.pattern_of(
             self._save_between((whole or earlier)[-1].entries, newest.entries)
         )
+        pattern = saves.without_batch(pattern, max(len(ledger.ranks), len(ranks.training)))
         if basis is not Basis.PAUSE or not ranks.training:
             ledger.saves = saves.with_pattern(ledger.saves, pattern)
         self._change(basis=basis, pattern=saves.checksum(pattern))

@@ -24,6 +24,7 @@ PATIENCE_S = 60.0
 DOUBT_S = 1800.0
 """A file that looks like half a save is waited for this long. It is longer than a script may hang."""
 MAX_PATTERNS, MAX_SHAPES = 4, 32
+MANY = 16
 SHRUNK = 0.9
 STEADY_BYTES = 1024
 """Files from this size on are expected to stay about as large from save to save."""
@@ -55,6 +56,20 @@ def pattern_of(save: Collection[Written]) -> Pattern:
         found.pop(shape, None)
         found[shape] = counts[shape, dirname(one.path)]
     return tuple(found.items())[-MAX_SHAPES:]
+
+
+def without_batch(pattern: Pattern, ranks: int) -> Pattern:
+    """More files of one kind than there are ranks, and nothing else, are separate results that came at the same time."""
+    files = [(shape, count) for shape, count in pattern if count]
+    if len(files) == 1 and files[0][1] > ranks and "#" not in dirname(files[0][0]):
+        return ((files[0][0], 1),)
+    return pattern
+
+
+def are_results(begun: Collection[str], finished: Collection[str]) -> bool:
+    """Whether new files that are being written are just the next of many of their kind, as from a pool of processes."""
+    counts = Counter(map(shape_of, finished))
+    return all(counts[shape_of(path)] >= MANY for path in begun)
 
 
 def checksum(pattern: Pattern) -> int:

@@ -256,6 +256,8 @@ def test_a_move_keeps_empty_directories_and_the_order_in_time(world: World) -> N
     assert [path.name for path in found] == ["step_5000", "step_900", "step_1200"]
     assert found[-1].stat().st_mtime_ns == times["step_1200"]
     assert (root / "empty").is_dir()
+    changed = [(path / "state").stat().st_ctime_ns for path in found]
+    assert changed == sorted(changed)
 
 
 @pytest.mark.parametrize("nodes", ["aa", "ab"])

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from distroml.commands import CancelJob
-from distroml.runtime.folder import changes
+from distroml.runtime.folder import changes, keeper
 from tests.runtime.folder.world import World, until
 
 CACHE = """
@@ -124,3 +124,32 @@ def test_a_job_that_continues_another_keeps_rewritten_shipped_files_unless_they_
     (rank,) = world.start("b", code={"state": "0", "settings": "new"}, continues="job-1")
     assert rank.files == {"state": "5", "settings": "new", "model": "5"}
     assert rank.folder.saved
+
+
+def test_a_pool_that_always_has_a_file_open_keeps_its_finished_results(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "PATIENCE_S", 0.3)
+    (rank,) = world.start("a")
+    rank.do(r"begin('shard-99', 'half\n')")
+    until(lambda: rank.ledger.opened, "a look at the open file")
+    rank.write(finished := {f"shard-{number}": "whole\n" for number in range(20)})
+    world.until_committed(finished)
+    assert world.restart("a")[0].files == finished
+
+
+def test_results_that_came_together_once_are_not_one_save(world: World) -> None:
+    (rank,) = world.start("a")
+    rank.write(results := {f"out/{number}.json": "{}" for number in range(5)})
+    world.until_committed(results)
+    rank.write({"out/5.json": "{}"})
+    assert world.restart("a")[0].files == results | {"out/5.json": "{}"}
+
+
+def test_the_save_of_a_thread_is_over_without_a_step(world: World) -> None:
+    (rank,) = world.start("a")
+    world.step()
+    rank.do("from concurrent.futures import ThreadPoolExecutor; pool = ThreadPoolExecutor()")
+    rank.do("pool.submit(lambda: write('ckpt', '1')).result()")
+    world.until_committed({"ckpt": "1"})
+    assert world.restart("a")[0].files == {"ckpt": "1"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import os
 import sys
@@ -59,6 +60,8 @@ class Rank:
         self._line, self._gate, self._boundaries = line, gate, boundaries
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
+        self._trainer: tuple[int, int] | None = None
+        """The process and the thread that made it."""
         self.own_count: Callable[[], int] | None = None
         """Completed steps, where the script's loop knows them (``distroml.elastic``)."""
 
@@ -116,6 +119,9 @@ class Rank:
             def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
                 result = function(*arguments, **named)
                 file: Any = arguments[place] if len(arguments) > place else named.get("f")
+                # A save in the background is of an earlier step than the present one.
+                if kind == "Saved" and self._trainer not in (None, _own_thread()):
+                    return result
                 with contextlib.suppress(OSError, TypeError, ValueError):  # it may be in memory
                     found = os.stat(file.fileno() if hasattr(file, "fileno") else file)
                     self._line.tell(kind, found.st_mtime_ns)
@@ -143,12 +149,17 @@ class Rank:
         is_first = not self._stepped
         if is_first or id(optimizer) in self._stepped:
             self._stepped.clear()
+            self._trainer = _own_thread()
             self._wait("trains")
             if self.own_count is None:
                 number = _steps_of(optimizer) if is_first else None
                 self._line.tell("Stepped", time.monotonic(), number, os.getpid())
             self._boundaries.pass_one()
         self._stepped.add(id(optimizer))
+
+
+def _own_thread() -> tuple[int, int]:
+    return os.getpid(), _thread.get_ident()
 
 
 def _is_under_torchrun() -> bool:

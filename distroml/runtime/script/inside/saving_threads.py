@@ -6,11 +6,13 @@ for more work.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import os
 import queue
 import sys
 import threading
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 MAX_KINDS, MAX_PATHS = 1024, 16
+LOOK_S = 0.2
 # Audit events, with the argument that names what is written: https://docs.python.org/3/library/audit_events.html
 _EVENTS = {"open": 0, "os.mkdir": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1}
 _RUNNERS = ("threading", "concurrent.futures.thread", "multiprocessing.pool")
@@ -48,6 +51,7 @@ class SavingThreads:
         self._folder, self._tell = folder + os.sep, tell
         self._trainer = threading.get_ident()
         self._saves: dict[int, _Save] = {}
+        self._following = threading.Lock()
 
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
             if event in _EVENTS and (event != "open" or _rewrites(arguments[2])):
@@ -68,13 +72,27 @@ class SavingThreads:
     def forget_idle(self) -> None:
         """Called at each step by the thread that trains."""
         self._trainer = threading.get_ident()
-        if not self._saves:
-            return
+        if self._saves:
+            self._look()
+
+    def _follow(self) -> None:
+        """A save may end while no step is made, as when the script waits for it and then evaluates."""
+        with self._following:
+            while any(save.paths for save in list(self._saves.values())):
+                time.sleep(LOOK_S)
+                self._look()
+
+    def _look(self) -> None:
+        saves = self._saves.copy()  # first, so that the frames are no older than any of them
         innermost = sys._current_frames()
-        for thread, save in self._saves.copy().items():
+        del innermost[
+            threading.get_ident()
+        ]  # or this frame would keep all others alive, in a cycle
+        for thread, save in saves.items():
             stack = list(_outwards(innermost.get(thread)))
             if save.function not in stack or any(map(_waits_for_work, stack)):
-                self._saves.pop(thread, None)
+                if self._saves.get(thread) is save:
+                    self._saves.pop(thread, None)
             elif save.repeats and save.function.f_lineno != save.line:
                 save.paths = []
         self._tell_all()
@@ -97,6 +115,9 @@ class SavingThreads:
             save.kinds.add(kind)
         save.line, save.paths = function.f_lineno, [*save.paths, path][-MAX_PATHS:]
         self._tell_all()
+        if not self._following.locked():
+            with contextlib.suppress(RuntimeError):  # as while the interpreter ends
+                _thread.start_new_thread(self._follow, ())
 
     def _tell_all(self) -> None:
         self._tell([path for save in list(self._saves.values()) for path in save.paths])
