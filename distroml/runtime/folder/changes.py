@@ -112,6 +112,10 @@ class Finder:
     def find(self) -> Changes:
         ledger, listing = self._ledger, self._scanner.scan()
         changes = Changes(listing)
+        if unreadable := self._scanner.unreadable:
+            why = "it may not be read, or is a link to a name that is not UTF-8"
+            self._notices.say("unreadable", f"{min(unreadable)} is not kept: {why}")
+            unreadable.clear()
         for path, stamp in listing.files.items():
             if ledger.settled.get(path) == stamp or path in self._pinned or not self._fits(path):
                 continue

@@ -56,6 +56,8 @@ class Scanner:
         self.root = root
         self.left_out: set[str] = set()
         """Further directories that are not entered."""
+        self.unreadable: set[str] = set()
+        """Files and links that scans have passed over, since they cannot be copied."""
         lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
         try:
             self._patterns = PathSpec.from_lines("gitignore", lines)
@@ -91,11 +93,26 @@ class Scanner:
                         and self.keeps(path)
                         and (stamp := self.stamp(path))
                     ):
-                        found.files[path] = stamp
+                        self._add(found, path, stamp)
                 # After the listing, so that its time covers each deletion that the listing shows.
                 if stamp := self.stamp(directory):
                     found.directories[directory] = stamp
         return found
+
+    def _add(self, listing: Listing, path: str, stamp: Stamp) -> None:
+        whole = f"{self.root}/{path}"
+        if stamp.is_link:
+            try:
+                os.readlink(whole).encode()
+            except UnicodeError:
+                self.unreadable.add(path)
+                return
+            except OSError:
+                return
+        elif not (stamp.mode & stat.S_IRUSR or os.access(whole, os.R_OK)):
+            self.unreadable.add(path)
+            return
+        listing.files[path] = stamp
 
     def stamp(self, path: str) -> Stamp | None:
         """A path's stamp; None if it does not exist."""

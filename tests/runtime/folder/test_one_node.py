@@ -320,11 +320,12 @@ def test_a_bad_pattern_is_named(world: World) -> None:
 def test_odd_files_do_not_keep_others_from_being_kept(world: World, said: Said) -> None:
     (rank,) = world.start("a")
     rank.do(
-        r"os.mkfifo('pipe'); write('\udcff', ''); os.symlink('../nowhere', 'data'); write('run', '1'); os.chmod('run', 0o755)"
+        r"os.mkfifo('pipe'); write('\udcff', ''); os.symlink('../nowhere', 'data'); os.symlink('\udcff', 'odd'); write('run', '1'); os.chmod('run', 0o755)"
     )
     rank.finish()
     assert world.committed == {"data": "../nowhere", "run": "1"}
     assert "not UTF-8" in said()
+    assert "odd is not kept" in said()
     root = world.restart("b")[0].folder.path
     assert (root / "data").is_symlink()
     assert os.access(root / "run", os.X_OK)
