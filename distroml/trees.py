@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 from blake3 import blake3
@@ -103,6 +103,12 @@ def is_name(text: str) -> bool:
 def is_within(path: str, directory: str) -> bool:
     """Whether a path of a tree is this one, or below it."""
     return f"{path}/".startswith(f"{directory}/")
+
+
+def parents_of(path: str) -> Iterator[str]:
+    """The directories that a path is in, the innermost first."""
+    while path := path.rpartition("/")[0]:
+        yield path
 
 
 def blob_header(name: str, size_bytes: int) -> bytes:

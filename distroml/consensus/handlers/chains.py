@@ -16,8 +16,8 @@ from distroml.consensus.handlers.change import (
     Context,
     Refused,
     make_room,
-    new_event,
     stamped,
+    unstarted_event,
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import TERMINAL, Job, JobStatus
@@ -125,17 +125,7 @@ def settled(context: Context, change: Change) -> Change:
                 ended.append(job)
     if not changed:
         return change
-    events = [
-        new_event(
-            context,
-            "state",
-            job_id=job.job_id,
-            status=job.status.value,
-            reason=job.reason,
-            generation=0,
-        )
-        for job in changed.values()
-    ]
+    events = [unstarted_event(context, job) for job in changed.values()]
     state, removed = make_room(replace(state, jobs=state.jobs | changed), context)
     return replace(change, state=state, events=(*change.events, *events, *removed))
 

@@ -108,6 +108,18 @@ def stamped(
     return state, job
 
 
+def unstarted_event(context: Context, job: Job) -> Event:
+    """The status of a job that has had no generation."""
+    return new_event(
+        context,
+        "state",
+        job_id=job.job_id,
+        status=job.status.value,
+        reason=job.reason,
+        generation=0,
+    )
+
+
 def needed_jobs(state: ClusterState) -> dict[str, Job]:
     """The ids of the jobs that may not be forgotten yet, each with a job that needs it. None below level 8."""
     return {other: job for job in state.jobs.values() if (other := job.needs) is not None}

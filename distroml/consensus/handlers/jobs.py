@@ -22,6 +22,7 @@ from distroml.consensus.handlers.change import (
     needed_jobs,
     new_event,
     told,
+    unstarted_event,
     without_jobs,
 )
 from distroml.consensus.handlers.pins import pinned
@@ -75,14 +76,7 @@ def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
     """The state with one more job in it. Raises Refused where there is no room."""
     removed = _to_make_room(state, job)
     jobs = state.jobs if context.in_place and not removed else without_jobs(state, removed)
-    event = new_event(
-        context,
-        "state",
-        job_id=job.job_id,
-        status=job.status.value,
-        reason=job.reason,
-        generation=0,
-    )
+    event = unstarted_event(context, job)
     jobs[job.job_id] = job
     gone = [new_event(context, "removed", job_id=job_id) for job_id in removed]
     return Change(replace(state, jobs=jobs), (*gone, event), job.job_id)

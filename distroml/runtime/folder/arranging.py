@@ -12,8 +12,8 @@ from distroml.runtime.folder.layout import Check
 from distroml.runtime.folder.ledger import Ledger
 from distroml.runtime.folder.scanning import Listing, Stamp, Stamps
 from distroml.runtime.folder.site import Site
-from distroml.runtime.folder.union import Entries, parents_of, without_clashes
-from distroml.trees import Entry, is_within, path_problem
+from distroml.runtime.folder.union import Entries, without_clashes
+from distroml.trees import Entry, is_within, parents_of, path_problem
 
 CODE_AGE_NS = 2 * 10**9
 """Shipped files are this much older than all that scripts wrote: some take the newest file for their save."""

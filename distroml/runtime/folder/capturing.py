@@ -18,9 +18,9 @@ from distroml.runtime.folder.holding import Held, file_time_ns
 from distroml.runtime.folder.ledger import Ledger, Version
 from distroml.runtime.folder.notices import Notices
 from distroml.runtime.folder.scanning import Scanner, Stamp
-from distroml.runtime.folder.union import Entries, parents_of
+from distroml.runtime.folder.union import Entries
 from distroml.runtime.folder.versions import Versions
-from distroml.trees import Entry, is_within
+from distroml.trees import Entry, is_within, parents_of
 
 MAX_FILES = 50_000
 """Files and directories that one node keeps of a run."""

@@ -16,9 +16,9 @@ from distroml.runtime.folder.ledger import Ledger
 from distroml.runtime.folder.notices import Notices
 from distroml.runtime.folder.saves import DOUBT_S, PATIENCE_S, QUIET_S, Written, shape_of
 from distroml.runtime.folder.scanning import Listing, Scanner, Stamp, Stamps
-from distroml.runtime.folder.union import parents_of
 from distroml.runtime.folder.versions import Versions
 from distroml.runtime.folder.writers import Writers
+from distroml.trees import parents_of
 
 COMPARED_BYTES = 4096
 """A file was appended to if it has this much of the beginning and of the end of its last version."""

@@ -16,8 +16,8 @@ from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import NeedCode, WorkerPlan
 from distroml.runtime.folder.layout import Check, RunDirectory, locked, remove
-from distroml.runtime.folder.union import Entries, by_path, parents_of
-from distroml.trees import Entry
+from distroml.runtime.folder.union import Entries, by_path
+from distroml.trees import Entry, parents_of
 
 MAX_FETCHES = 8
 """Limit for one blob. Damage is detected only when a blob is read, so many may be fetched one after the other."""

@@ -24,9 +24,9 @@ from distroml.runtime.folder.ledger import Ledger, Version, load, store
 from distroml.runtime.folder.notices import say_of, say_set_aside
 from distroml.runtime.folder.publishing import offer_of
 from distroml.runtime.folder.site import Site
-from distroml.runtime.folder.union import Entries, parents_of
+from distroml.runtime.folder.union import Entries
 from distroml.runtime.folder.writers import runs
-from distroml.trees import Tree
+from distroml.trees import Tree, parents_of
 
 _FAILED = "the script failed at its start, and the newest ones may be half a save"
 
@@ -216,9 +216,8 @@ class Restorer:
         ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
         if is_inherited and not self._site.plan.spec.continues:
             newest_ns = max((one.modified_ns for one in entries.values()), default=0)
-            ledger.inherited_ns = min(
-                newest_ns, file_time_ns() - 1
-            )  # an archive may bring any time
+            # An archive may bring any time.
+            ledger.inherited_ns = min(newest_ns, file_time_ns() - 1)
         same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
         ledger.saves = next((list(part.saves) for part in same), [])
 

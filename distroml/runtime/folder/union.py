@@ -3,7 +3,7 @@ same result."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -11,7 +11,7 @@ from distroml.model import KeptFolder
 from distroml.runtime.folder import agreement
 from distroml.runtime.folder.agreement import Choice
 from distroml.runtime.folder.names import is_log
-from distroml.trees import SET_ASIDE, Entry, Tree, tree_of
+from distroml.trees import SET_ASIDE, Entry, Tree, parents_of, tree_of
 
 Entries = dict[str, Entry]
 """By path."""
@@ -19,12 +19,6 @@ Entries = dict[str, Entry]
 
 def by_path(tree: Tree) -> Entries:
     return {entry.path: entry for entry in tree.entries}
-
-
-def parents_of(path: str) -> Iterator[str]:
-    """The directories that a path is in, the innermost first."""
-    while path := path.rpartition("/")[0]:
-        yield path
 
 
 def base_of(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:

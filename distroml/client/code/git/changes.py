@@ -8,12 +8,13 @@ such as LFS has written.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Set
+from collections.abc import Collection, Mapping, Set
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from distroml.client.code.git.checkout import Checkout
 from distroml.client.code.git.formats import LINK, SUBMODULE, IndexEntry
+from distroml.trees import parents_of
 
 
 class Tracked(NamedTuple):
@@ -72,17 +73,12 @@ def untracked(checkout: Checkout, files: Collection[str]) -> tuple[list[str], se
     new, links = [], set()
     for path in files:
         if path not in modes:
-            above = next((one for one in parents(path) if one in modes), "")
+            above = next((one for one in parents_of(path) if one in modes), "")
             if modes.get(above) == LINK and above not in checkout.status:
                 links.add(above)
             elif modes.get(above) != SUBMODULE:
                 new.append(path)
     return new, links
-
-
-def parents(path: str) -> Iterator[str]:
-    while path := path.rpartition("/")[0]:
-        yield path
 
 
 def within_budget(sizes: Mapping[str, int], each_bytes: int, total_bytes: int) -> list[str]:

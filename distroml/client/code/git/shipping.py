@@ -16,7 +16,7 @@ from distroml.client.code.git.checkout import Checkout
 from distroml.client.code.git.formats import Object
 from distroml.client.code.git.program import GitFailed
 from distroml.client.code.ignoring import IGNORE_FILE, asked_of_git
-from distroml.trees import Entry
+from distroml.trees import Entry, parents_of
 
 RECORD: Final = ".git/SUBMITTED"
 """The commit and the changed files as text, for nodes without git."""
@@ -79,7 +79,7 @@ class _Maker:
         self._files = [entry.path for entry in entries if entry.blob or entry.link]
         self._paths = {entry.path for entry in entries}
         directories = {path.rpartition("/")[0] for path in self._paths}
-        self._paths |= {one for path in directories for one in (path, *changes.parents(path))}
+        self._paths |= {one for path in directories for one in (path, *parents_of(path))}
         self._nested: set[str] = set()
         self._changed: dict[str, str] = {}
         self._changed_left_out: set[str] = set()
@@ -140,7 +140,7 @@ class _Maker:
         plain = [
             path
             for path in deleted
-            if not any(os.path.islink(directory / one) for one in changes.parents(path))
+            if not any(os.path.islink(directory / one) for one in parents_of(path))
         ]
         return (absent - deleted) | checkout.matching_ignore_rules(directory, plain)
 
@@ -156,7 +156,7 @@ def _new_files_and_rules(
         return new, rules
     outer = checkout.outer_ignore_rules(directory, found.prefix)
     rules += filter(None, (changes.rule_below(line, below) for line, below in outer))
-    ignored = {path for path in new if any(map(is_ignored, (path, *changes.parents(path))))}
+    ignored = {path for path in new if any(map(is_ignored, (path, *parents_of(path))))}
     return [path for path in new if path not in ignored], rules
 
 

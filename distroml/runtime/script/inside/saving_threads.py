@@ -85,9 +85,8 @@ class SavingThreads:
     def _look(self) -> None:
         saves = self._saves.copy()  # first, so that the frames are no older than any of them
         innermost = sys._current_frames()
-        del innermost[
-            threading.get_ident()
-        ]  # or this frame would keep all others alive, in a cycle
+        # Or this frame would keep all others alive, in a cycle.
+        del innermost[threading.get_ident()]
         for thread, save in saves.items():
             stack = list(_outwards(innermost.get(thread)))
             if save.function not in stack or any(map(_waits_for_work, stack)):
