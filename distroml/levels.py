@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 8
+NEWEST: Final = 9
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -41,6 +41,7 @@ BROUGHT: Final[dict[int, str]] = {
     7: "registered datasets, and logical shards that stay with their ranks",
     8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
     "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
+    9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -180,6 +181,7 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.after": 8,
     "JobSpec.continues": 8,
     "Job.awaits": 8,
+    "Job.arithmetic": 9,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

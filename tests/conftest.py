@@ -65,3 +65,9 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # with torch and all tests imported, each full collection would take half a second
     if torch := sys.modules.get("torch"):
         torch.set_num_threads(1)  # as in a worker; idle threads would spin while other tests run
+
+
+@pytest.fixture
+def first_arithmetic(monkeypatch):
+    """This process computes as for a job that began before level 9."""
+    monkeypatch.setattr("distroml.runtime.training.arithmetic._version", 1)

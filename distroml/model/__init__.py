@@ -9,7 +9,16 @@ thousands of jobs a full collection would otherwise stand still for longer than 
 from distroml.model.events import Event
 from distroml.model.generations import Generation, Member
 from distroml.model.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
-from distroml.model.jobs import ENDURANCE_S, MAX_ENDURED_RESTARTS, Job, Preemption, Release, Result
+from distroml.model.jobs import (
+    ENDURANCE_S,
+    FIRST_ARITHMETIC,
+    MAX_ENDURED_RESTARTS,
+    NEWEST_ARITHMETIC,
+    Job,
+    Preemption,
+    Release,
+    Result,
+)
 from distroml.model.nodes import GONE, Node, NodeStatus
 from distroml.model.saved import (
     Basis,
@@ -40,9 +49,11 @@ __all__ = [
     "ASSIGNED",
     "BLAMELESS",
     "ENDURANCE_S",
+    "FIRST_ARITHMETIC",
     "GONE",
     "LIMITABLE",
     "MAX_ENDURED_RESTARTS",
+    "NEWEST_ARITHMETIC",
     "STOPPED",
     "TERMINAL",
     "TRANSITIONS",

@@ -20,6 +20,8 @@ ENDURANCE_S = 300.0
 MAX_ENDURED_RESTARTS = 50
 """After this many restarts that no longer counts: the script may fail at the same place
 each time."""
+FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 2
+"""Versions of how the runtime computes an adapter's steps."""
 
 
 class Result(Struct, frozen=True, gc=False, kw_only=True):
@@ -134,6 +136,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """The registered datasets that its specification's ``dataset`` meant when it was submitted."""
     awaits: bool = False
     """The job that its specification's ``after`` names has yet to complete. Until then it is not in line for slots."""
+    arithmetic: int = FIRST_ARITHMETIC
+    """Fixed when its first generation is formed, so that no upgrade changes its result."""
 
     @property
     def needs(self) -> str | None:

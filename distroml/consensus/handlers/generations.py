@@ -53,6 +53,8 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     newest = job.steps_in(job.origin())
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
+    if job.started_at is None and state.level >= 9:
+        job = replace(job, arithmetic=2)
     incidents = job.incidents
     if job.status is S.QUEUED:
         state = charged(state, job, len(generation.members))

@@ -207,6 +207,7 @@ def worker_plan(
         secrets_dir=str(directory_of(settings.secrets_root, job.project)),
         traceparent=span.traceparent if (span := job.span_context) else "",
         datasets=job.datasets,
+        arithmetic=job.arithmetic,
     )
 
 

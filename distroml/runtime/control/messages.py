@@ -16,7 +16,7 @@ from msgspec import Struct
 from distroml.commands import CommitFolder
 from distroml.datasets import PinnedDataset
 from distroml.host.sandbox_plan import Sandbox
-from distroml.model import Checkpoint, FailureKind, KeptFolder
+from distroml.model import NEWEST_ARITHMETIC, Checkpoint, FailureKind, KeptFolder
 from distroml.reports import (
     Marks,
     ProgramEnd,
@@ -118,6 +118,7 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     """The job's span, not a generation's: the process may outlive those."""
     datasets: tuple[PinnedDataset, ...] = ()
     """The registered datasets that the job trains on."""
+    arithmetic: int = NEWEST_ARITHMETIC
 
     def store_for(self, name: str) -> str:
         """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""

@@ -13,6 +13,7 @@ from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.user_code import loaded
 from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter import FrameworkAdapter, overrides
 from distroml.runtime.training.batch_norm import least_samples
 from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
@@ -100,6 +101,7 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
         tell: called once the process is under way.
     """
     tell()
+    arithmetic.use(plan.arithmetic)
     seed = plan.spec.seed
     key_unseeded_generators()
     seed_all(seed, "adapter")

@@ -1,0 +1,22 @@
+"""Which version of the arithmetic this worker computes in.
+
+A job keeps the version with which it began, so an upgrade neither changes its result nor refuses what it did until then. Code that
+would give such a job other bits asks ``is_first``. ``docs/upgrades.md`` lists what differs.
+"""
+
+from __future__ import annotations
+
+from distroml.model import FIRST_ARITHMETIC, NEWEST_ARITHMETIC
+
+_version = NEWEST_ARITHMETIC
+
+
+def use(version: int) -> None:
+    """Compute in this version from now on; a process belongs to one job."""
+    global _version
+    _version = version
+
+
+def is_first() -> bool:
+    """Whether the job began before the cluster had level 9."""
+    return _version == FIRST_ARITHMETIC
