@@ -23,6 +23,7 @@ from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn, take_stop
 from distroml.runtime.training.group.device import gpu_uuid
+from distroml.runtime.training.learning_rate import lr_metric
 from distroml.runtime.training.measuring import measuring
 from distroml.runtime.training.metrics import as_metrics, first_of
 from distroml.runtime.training.run import Run
@@ -30,7 +31,7 @@ from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.snapshot import Checkpointer
-from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step_metrics import StepMetrics
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.strategies.strategy import Strategy
@@ -142,7 +143,7 @@ class Training:
         dist, run = self.dist, self.run
         parts = self._batches(dist)
         data_s = time.perf_counter() - began_s
-        lr = lr_of(self.state)
+        lr = lr_metric(self.state)
         self._places = scheduling.places(self.state.scheduler)
         flags = self.flags() | ENOUGH * run.course.asked_to_end
         self.strategy.refresh(run.state)
@@ -157,7 +158,7 @@ class Training:
         if self._own_loss is not None:
             run.course.own_loss = self._own_loss
         if not self._scheduler_moved():
-            lr = lr_of(self.state)
+            lr = lr_metric(self.state)
         self._complete(parts[0], totals)
         returned, stop = take_stop(returned)
         self._take_word(stop=stop, flags=totals.flags)
@@ -165,7 +166,7 @@ class Training:
         data_wait_s = self._if_registered(parts[0].data_wait_s)
         self.clock.add(step_time, data_s, dist.waited_s, totals.least_waited_s, data_wait_s)
         throughput = parts[0].batch_samples / step_time
-        speed = {"lr": lr, "step_time": step_time, "throughput": throughput}
+        speed = {**lr, "step_time": step_time, "throughput": throughput}
         speed |= self._wait_metric(totals.data_wait_s)
         self._tell_of_step(totals, returned, parts[-1].samples, speed)
         self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
@@ -393,9 +394,3 @@ class Training:
         self.run.records.append(record)
         records = (record,) if self.dist.rank == 0 else ()
         self.link.progress(self.position(), records)
-
-
-def lr_of(state: TrainState) -> float:
-    """Learning rate of the first group of the first optimizer."""
-    first = next(iter(optimizers_of(state).values()))
-    return float(first.param_groups[0]["lr"])

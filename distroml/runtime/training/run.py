@@ -62,6 +62,8 @@ class Course(msgspec.Struct, omit_defaults=True):
     """Whether the user's code steps the learning-rate scheduler."""
     own_loss: bool | None = None
     """Whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet."""
+    count_units: list[tuple[float, float]] = []
+    """For each call of ``dist.backward`` in a step: so many samples usually count so much (``weighting.units``)."""
 
 
 @dataclass

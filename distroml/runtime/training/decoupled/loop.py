@@ -23,7 +23,8 @@ from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.decoupled.reports import Requests, ShardReport, means_of
 from distroml.runtime.training.decoupled.solo import Alone, SoloDist, SoloRules
 from distroml.runtime.training.ending import take_stop
-from distroml.runtime.training.loop import Training, lr_of, said_in
+from distroml.runtime.training.learning_rate import lr_metric
+from distroml.runtime.training.loop import Training, said_in
 from distroml.runtime.training.metrics import as_metrics, first_of
 from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_metrics import MAX_METRICS_OF_STEP, loss_in
@@ -42,7 +43,7 @@ class Tentative:
     began_s: float
     data_s: float
     shards: dict[int, ShardReport] = field(default_factory=dict)
-    lr: float = 0.0
+    lr: dict[str, float] = field(default_factory=dict)
     own_s: float = 0.0
     """What reading and computing took."""
     ended_at: float = 0.0
@@ -110,11 +111,11 @@ class DecoupledTraining(Training):
 
     def _compute(self, tentative: Tentative, shard: int, batch: LocalBatch) -> None:
         """Run the whole of ``train_step`` for one shard, and step the scheduler."""
-        solo, lr = self._solo, lr_of(self.state)
+        solo, lr = self._solo, lr_metric(self.state)
         self._places = scheduling.places(self.state.scheduler)
         solo.shard = shard
         self.run.state, totals, returned = take_step(self.adapter, self.state, solo, [batch])
-        tentative.lr = lr if self._scheduler_moved() else lr_of(self.state)
+        tentative.lr = lr if self._scheduler_moved() else lr_metric(self.state)
         if not self.run.course.schedules_itself:
             scheduling.check_needs_no_loss(self.state.scheduler, self.adapter.spec.distributed.kind)
         self._move_scheduler(math.nan, self.state.step)
@@ -167,7 +168,7 @@ class DecoupledTraining(Training):
         values = {"loss": means.pop("loss"), **first_of(means, MAX_METRICS_OF_STEP)}
         run.note(values)
         throughput = sum(one.samples for one in shards) / step_s
-        speed = {"lr": tentative.lr, "step_time": step_s, "throughput": throughput}
+        speed = {**tentative.lr, "step_time": step_s, "throughput": throughput}
         speed |= self._wait_metric(max(one.data_wait_s for one in shards))
         values = self._with_bytes(values | speed)
         self._tell(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
