@@ -35,6 +35,7 @@ from torch.optim import Optimizer
 from torch.utils.data import default_collate
 
 from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.batches.indexed import Dataset, as_dataset
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.evaluation import evaluate
@@ -90,6 +91,13 @@ class FrameworkAdapter:
     def collate(self, samples: list[Any]) -> Any:
         """One batch of single samples, for datasets without a ``batch`` method; by default as torch's DataLoader does."""
         return default_collate(samples)
+
+    def slice_batch(self, batch: Any, begin: int, end: int) -> Any:
+        """The samples ``begin`` to ``end`` of a batch, for ``accumulate`` with a loader that is no DataLoader of torch.
+
+        None (default): each tensor of the batch has one row for each sample.
+        """
+        return None
 
     def build_holdout(self, spec: JobSpec) -> Dataset | Sequence[Any] | None:
         """Samples for ``evaluate``, never trained on; None (default): no evaluation."""
@@ -193,9 +201,16 @@ class FrameworkAdapter:
         return module(batch[0])
 
     def loss(self, outputs: Any, batch: Any) -> Tensor:
-        """Mean loss over the batch; by default the cross-entropy of class scores [..., classes]."""
+        """Mean loss over the batch's samples or targets; by default the cross-entropy of class scores [..., classes]."""
         targets = batch[1]
         return functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())
+
+    def loss_count(self, batch: Any) -> Tensor | float | None:
+        """What the loss of ``batch`` is a mean over, such as its number of targets; it weights the parts of a global batch.
+
+        None (default): it is read from the loss. ``dist.backward(loss, count=n)`` wins over it.
+        """
+        return None
 
     def measure(self, outputs: Any, batch: Any) -> dict[str, Tensor]:
         """Further means over a held-out batch; by default "accuracy" where targets are classes."""
@@ -204,7 +219,9 @@ class FrameworkAdapter:
             return {}
         if not isinstance(outputs, Tensor) or outputs.shape[:-1] != targets.shape:
             return {}
-        return {"accuracy": (outputs.argmax(-1) == targets).double().mean()}
+        right = outputs.argmax(-1) == targets
+        right = right if arithmetic.is_first() else right[targets != -100]
+        return {"accuracy": right.double().mean()}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         """Metrics of the held-out samples, equal on all ranks and independent of their number.
