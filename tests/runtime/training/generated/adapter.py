@@ -1,0 +1,134 @@
+"""The adapter of the job in ``job.VARIABLE``. It overrides only what that job needs, since the runtime looks at what is overridden."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+import distroml
+from tests.runtime.training.generated import data, models, program
+from tests.runtime.training.generated.job import VARIABLE, job_of
+from tests.runtime.training.generated.order import DIGEST, loader_batches
+
+JOB = job_of(os.environ[VARIABLE])
+SHAPE = data.SHAPES[JOB.shape]
+NEEDS_STEP = (
+    JOB.own_step
+    or JOB.penalty
+    or JOB.second
+    or JOB.clip in ("dist", "torch")
+    or JOB.scheduler == "by_hand"
+    or {"unfrozen_later", "frozen_later", "clamped"} & {*JOB.traits}
+)
+
+
+class Samples(list[Any]):
+    digest = DIGEST
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(data.samples_of(JOB, JOB.samples))
+
+
+class Adapter(distroml.FrameworkAdapter):
+    second: nn.Module | None = None
+
+    def build_model(self, spec: Any) -> nn.Module:
+        with torch.device("meta") if JOB.meta else contextlib.nullcontext():
+            model = models.network(JOB)
+        if JOB.second not in ("", "late_reference"):
+            self.second = program.build_second(JOB, model)
+        return model
+
+    if JOB.meta:
+
+        def init_module(self, name: str, module: nn.Module) -> None:
+            super().init_module(name, module)
+            models.initialize(name, module)
+
+    if JOB.source == "loader":
+
+        def build_dataloader(self, spec: Any, shard: int, shards: int) -> Any:
+            return torch.utils.data.DataLoader(
+                data.samples_of(JOB, JOB.samples),
+                batch_sampler=loader_batches(JOB, shard),
+                collate_fn=SHAPE.collate,
+            )
+
+    else:
+
+        def build_dataset(self, spec: Any) -> Any:
+            return (
+                Stream() if JOB.source == "stream" else Samples(data.samples_of(JOB, JOB.samples))
+            )
+
+    if JOB.shape != "pairs":
+
+        def collate(self, samples: list[Any]) -> Any:
+            return SHAPE.collate(samples)
+
+    if JOB.shape not in data.PAIRS:
+
+        def forward(self, module: nn.Module, batch: Any) -> Tensor:
+            return program.forward(JOB, module, batch)
+
+    if JOB.shape not in data.PAIRS or JOB.loss != "default":
+
+        def loss(self, outputs: Tensor, batch: Any) -> Tensor:
+            return program.loss(JOB, outputs, batch)
+
+    if JOB.optimizer != "of_spec":
+
+        def build_optimizer(self, spec: Any, model: nn.Module) -> Any:
+            if JOB.second == "late_reference":
+                self.second = program.build_second(JOB, model)
+            return program.build_optimizer(JOB, model)
+
+    if JOB.scheduler:
+
+        def build_scheduler(self, spec: Any, optimizer: Any) -> Any:
+            return program.build_scheduler(JOB, optimizer)
+
+    if models.is_stack(JOB):
+
+        def pipeline_layers(self, model: models.Stack) -> list[nn.Module]:
+            return model.layers()
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return models.tensor_plan(JOB, model)
+
+    if JOB.holdout:
+
+        def build_holdout(self, spec: Any) -> Any:
+            return program.held_out(JOB)
+
+    if JOB.second:
+
+        def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+            measured = super().evaluate(state, dist)
+            return measured | {"second": program.measure_second(JOB, self.second)}
+
+    if NEEDS_STEP:
+
+        def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+            program.before_forward(JOB, state.model, self.second, dist.step)
+            state.model.zero_grad()
+            scores = self.forward(state.module, batch)
+            loss = program.whole_loss(JOB, state.model, self.second, scores, batch)
+            dist.backward(loss)
+            if JOB.clip == "dist":
+                dist.clip(program.CLIP_NORM)
+            if JOB.clip == "torch":
+                nn.utils.clip_grad_norm_(state.model.parameters(), program.CLIP_NORM)
+            for optimizer in program.listed(state.optimizer):
+                optimizer.step()
+            if JOB.scheduler == "by_hand":
+                state.scheduler.step()
+            program.after_update(JOB, state.model, self.second)
+            return state, {}

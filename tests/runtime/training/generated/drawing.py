@@ -1,0 +1,155 @@
+"""Draws a job from a seed. Each part is rare enough that most jobs have nothing that their strategy refuses."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from random import Random
+from typing import Any
+
+from msgspec.structs import replace
+
+from tests.runtime.training.generated import data, files, layers, losses, optimizers, program
+from tests.runtime.training.generated.job import LOCAL, MESHED, Death, Job
+from tests.runtime.training.generated.models import TRAITS
+from tests.runtime.training.generated.order import SOURCES
+
+STRATEGIES = {
+    "data_parallel": 4,
+    "zero": 4,
+    "fsdp": 5,
+    "hsdp": 1,
+    "pipeline": 3,
+    "tensor": 3,
+    "hybrid": 1,
+    "local_sgd": 1,
+    "diloco": 1,
+    "parameter_server": 2,
+}
+"""How often each is drawn. Those that need four workers cost twice as much."""
+SIZES = ((12, 12), (13, 13), (24, 12), (17, 12), (18, 6), (14, 12), (13, 12))
+"""Samples and batch size. The last two leave workers without samples, and make no job of local steps or loaders."""
+
+
+class Dice(Random):
+    def chance(self, share: float) -> bool:
+        return self.random() < share
+
+    def among(self, names: Iterable[Any], share: float = 1.0, otherwise: Any = "") -> Any:
+        return self.choice(list(names)) if self.chance(share) else otherwise
+
+
+def draw(seed: int) -> Job:
+    dice = Dice(seed)
+    job = _strategy(dice)
+    source = dice.among(SOURCES, 0.3, "indexed")
+    needs_samples = job.strategy in LOCAL or source == "loader"
+    samples, batch_size = dice.among(SIZES[:-2] if needs_samples else SIZES, 0.6, SIZES[0])
+    job = replace(
+        job,
+        accumulate=min(dice.among((2, 3), 0.35, 1), batch_size // job.workers),
+        precision="bf16" if dice.chance(0.03) else "fp32",
+        form=dice.among(("sequential", "stack")),
+        blocks=tuple(_block(dice) for _ in range(dice.among((0, 1, 1, 2, 2, 3)))),
+        traits=tuple(name for name in TRAITS if dice.chance(0.2 if name == "tied" else 0.05)),
+        meta=dice.chance(0.25),
+        file=dice.among(files.FILES, 0.35),
+        source=source,
+        shape=dice.among(data.SHAPES, 0.5, "pairs"),
+        targets=dice.among(data.TARGETS),
+        samples=samples,
+        batch_size=batch_size,
+        holdout=dice.chance(0.15),
+        loss=dice.among(losses.LOSSES, 0.6, "default"),
+        penalty=dice.chance(0.04),
+        own_step=dice.chance(0.2),
+        optimizer=dice.among(optimizers.OWN, 0.35) or dice.among(optimizers.OF_TORCH),
+        groups=dice.among(optimizers.GROUPS, 0.4, "one"),
+        scheduler=dice.among(optimizers.SCHEDULERS, 0.25),
+        clip=dice.among(("of_spec", *program.CLIPS), 0.2),
+        second=dice.among(program.SECONDS, 0.18),
+        steps=dice.among((4, 5)),
+    )
+    return _disturbed(dice, _made_sound(dice, job))
+
+
+def is_sound(job: Job) -> bool:
+    """Whether its parts go together in plain torch, and the adapter does with them what the plain loop does."""
+    return _made_sound(None, job) == job
+
+
+def _strategy(dice: Dice) -> Job:
+    (strategy,) = dice.choices(list(STRATEGIES), list(STRATEGIES.values()))
+    workers, options = dice.among((1, 2, 2, 2, 2, 2, 3, 3)), {}
+    if strategy in MESHED:
+        workers = max(2, workers)
+    if strategy == "hsdp":
+        options["mesh"] = {"replica": 2, "shard": 2}
+    if strategy == "hybrid":
+        axes = dice.sample(("replica", "shard", "pipeline", "tensor"), 2)
+        options["mesh"] = dict.fromkeys(axes, 2)
+    if "mesh" in options:
+        workers = math.prod(options["mesh"].values())
+    if strategy == "pipeline" and dice.chance(0.5):
+        deep = ("interleaved", "zero_bubble") if workers == 2 else ()
+        options["schedule"] = dice.among(("gpipe", *deep))
+    if strategy == "zero" and dice.chance(0.15):
+        options["zero_stage"] = dice.among((1, 2))
+    if strategy in LOCAL:
+        options |= {"sync_every_n_steps": dice.among((1, 2, 3)), "copy_every_n_syncs": 1}
+    if strategy == "parameter_server":
+        options |= {"servers": dice.randint(1, workers), "max_staleness": dice.among((0, 0, 1))}
+    if strategy != "data_parallel" and dice.chance(0.1):
+        options["copies"] = 1
+    has_slices = strategy == "tensor" or "tensor" in options.get("mesh", ())
+    plan = tuple(part for part in ("blocks", "ends") if has_slices and dice.chance(0.4))
+    return Job(strategy=strategy, options=options, workers=workers, plan=plan)
+
+
+def _block(dice: Dice) -> str:
+    layer = dice.among(layers.STATEFUL, 0.3) or dice.among(layers.STATELESS)
+    wrapper = dice.among((*layers.RESHAPING, "lora", *["checkpoint_wrapper"] * 2), 0.35)
+    if layer in layers.STATEFUL and wrapper in layers.RECOMPUTING:
+        return layer  # it would count twice, in a plain loop too
+    if layer == "mlp" and dice.chance(0.15):
+        wrapper = "compiled"  # seldom: it costs as much as five jobs
+    return f"{layer}/{wrapper}" if wrapper else layer
+
+
+def _made_sound(dice: Dice | None, job: Job) -> Job:
+    changes: dict[str, Any] = {}
+    has_hooks = job.layers & {"expert_load", "annealed", "loose_tensor"}
+    if job.optimizer == "of_spec":
+        changes["groups"] = "one"
+        if has_hooks or job.second == "late_reference":
+            changes["optimizer"] = "nesterov"
+    if job.optimizer == "two":
+        changes["groups"] = "one"
+    if job.optimizer in optimizers.WITHOUT_RATE:
+        changes["scheduler"] = ""
+    if job.groups == "some" or (job.groups == "trained" and "unfrozen_later" in job.traits):
+        changes["own_step"] = True  # so that the gradients of the others are cleared
+    takes_sparse = job.optimizer == "sgd" and not job.clip and not job.penalty
+    if "sparse" in job.traits and (not takes_sparse or {"tied", "row_hook"} & {*job.traits}):
+        changes["traits"] = tuple(one for one in job.traits if one != "sparse")
+    uses_weights = job.second in ("average_after", "averaged_model") or "clamped" in job.traits
+    if dice and job.strategy == "zero" and uses_weights and dice.chance(0.8):
+        changes["options"] = job.options | {"gather_after_update": True}
+    return replace(job, **changes)
+
+
+def _disturbed(dice: Dice, job: Job) -> Job:
+    has_state = job.second or job.layers & layers.STATEFUL.keys()
+    if not dice.chance(0.45 if has_state else 0.2):
+        return job
+    ranks = dice.randint(1, job.workers - 1) if job.workers > 1 and dice.chance(0.3) else 0
+    if ranks and dice.chance(0.6):
+        return replace(job, ranks=ranks)
+    present = ranks or job.workers
+    if present == 1 or dice.chance(0.15):
+        return replace(job, ranks=ranks, kill=Death("*", dice.randint(1, job.steps - 1)))
+    exchange = dice.among((1, 2), 0.4, 0)
+    step = dice.randint(0 if exchange else 1, job.steps - 2)
+    return replace(
+        job, ranks=ranks, kill=Death(dice.randrange(present), step, exchange, dice.chance(0.7))
+    )

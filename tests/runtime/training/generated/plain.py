@@ -1,0 +1,142 @@
+"""The plain loop: one process, whole batches, and nothing of DistroML.
+
+``local_sgd``, ``diloco`` and stale gradients are other algorithms, and are written out as the manual describes them.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from tests.runtime.training.generated import program
+from tests.runtime.training.generated.data import SHAPES, samples_of
+from tests.runtime.training.generated.files import pretrained
+from tests.runtime.training.generated.job import LOCAL, Job
+from tests.runtime.training.generated.models import network
+
+OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
+Order = list[list[list[int]]]
+"""The numbers of the samples, by step and worker."""
+
+
+@dataclass
+class Result:
+    weights: dict[str, Tensor]
+    numbers: dict[str, float] = field(default_factory=dict)
+    """The loss of each step, and what was measured at the end."""
+
+
+class Learner:
+    """A model with all that trains it.
+
+    Args:
+        nudge: by which share the first weights are changed, to see what rounding can do to this job.
+    """
+
+    def __init__(self, job: Job, nudge: float = 0.0) -> None:
+        self.job, self.samples = job, samples_of(job, job.samples)
+        self.model = network(job, compiles=False)
+        if job.file:
+            self.model.load_state_dict(pretrained(job), strict=False)
+        generator = torch.Generator().manual_seed(0)
+        for one in self.model.parameters() if nudge else ():
+            one.data *= 1 + nudge * torch.randn(one.shape, generator=generator)
+        self.second = program.build_second(job, self.model) if job.second else None
+        self.optimizer = program.build_optimizer(job, self.model)
+        self.scheduler = program.build_scheduler(job, self.optimizer)
+        self._versions: list[list[Tensor]] = []
+
+    def step(self, step: int, numbers: list[int]) -> float:
+        job, model, optimizers = self.job, self.model, program.listed(self.optimizer)
+        batch = SHAPES[job.shape].collate([self.samples[number] for number in numbers])
+        self._versions.append([one.detach().clone() for one in model.parameters()])
+        self._use(max(0, step - job.options.get("max_staleness", 0)))
+        program.before_forward(job, model, self.second, step)
+        model.zero_grad()
+        scores = program.forward(job, model, batch)
+        loss = program.whole_loss(job, model, self.second, scores, batch)
+        if program.count(job, batch) == 0:
+            loss = 0 * scores.sum()
+        loss.backward()
+        self._use(step)
+        self._clip(optimizers)
+        for optimizer in optimizers:
+            optimizer.step()
+        if self.scheduler is not None:
+            self.scheduler.step(*[loss.item()] * (job.scheduler == "plateau"))
+        program.after_update(job, model, self.second)
+        return loss.item()
+
+    def _use(self, version: int) -> None:
+        for parameter, values in zip(self.model.parameters(), self._versions[version], strict=True):
+            parameter.data.copy_(values)
+
+    def _clip(self, optimizers: list[Any]) -> None:
+        if self.job.clip == "of_spec":
+            for optimizer in optimizers:
+                own = [one for group in optimizer.param_groups for one in group["params"]]
+                nn.utils.clip_grad_norm_(own, program.CLIP_NORM)
+        elif self.job.clip:
+            nn.utils.clip_grad_norm_(self.model.parameters(), program.CLIP_NORM)
+
+    def tensors(self) -> list[Tensor]:
+        models = [one for one in (self.model, self.second) if one is not None]
+        return [tensor for one in models for tensor in (*one.parameters(), *one.buffers())]
+
+    def result(self, numbers: dict[str, float]) -> Result:
+        job = self.job
+        weights = copy.deepcopy(self.model.state_dict())
+        if self.second is not None:
+            numbers["second"] = program.measure_second(job, self.second)
+        if job.holdout:
+            batch = SHAPES[job.shape].collate(program.held_out(job))
+            scores = program.forward(job, self.model.eval(), batch)
+            numbers["eval_loss"] = program.loss(job, scores, batch).item()
+        return Result(weights, numbers)
+
+
+def first_weights(job: Job) -> dict[str, Tensor]:
+    return Learner(job).model.state_dict()
+
+
+def train(job: Job, order: Order, nudge: float = 0.0) -> Result:
+    if job.strategy in LOCAL:
+        return _in_rounds(job, order, nudge)
+    learner, losses = Learner(job, nudge), {}
+    for step, shares in enumerate(order):
+        losses[f"loss {step + 1}"] = learner.step(step, [n for share in shares for n in share])
+    return learner.result(losses)
+
+
+def _in_rounds(job: Job, order: Order, nudge: float) -> Result:
+    learners = [Learner(job, nudge) for _ in range(job.workers)]
+    length, velocities = job.options.get("sync_every_n_steps", 20), {}
+    trained = len(list(learners[0].model.parameters()))
+    for begin in range(0, len(order), length):
+        starts = [one.detach().clone() for one in learners[0].tensors()]
+        steps = order[begin : begin + length]
+        for worker, learner in enumerate(learners):
+            for step, shares in enumerate(steps, begin):
+                learner.step(step, shares[worker])
+        samples = [sum(len(shares[worker]) for shares in steps) for worker in range(job.workers)]
+        every = zip(*(learner.tensors() for learner in learners), strict=True)
+        for at, (start, ends) in enumerate(zip(starts, every, strict=True)):
+            shared = _met(start, [one.detach() for one in ends], samples)
+            if job.strategy == "diloco" and at < trained:
+                velocities[at] = OUTER_MOMENTUM * velocities.get(at, 0) + shared - start
+                shared = start + OUTER_RATE * (shared - start + OUTER_MOMENTUM * velocities[at])
+            for end in ends:
+                end.data.copy_(shared)
+    return learners[0].result({})
+
+
+def _met(start: Tensor, ends: list[Tensor], samples: list[int]) -> Tensor:
+    if not start.is_floating_point():
+        return ends[0].clone()
+    return start + sum(n * (end - start) for n, end in zip(samples, ends, strict=True)) / sum(
+        samples
+    )

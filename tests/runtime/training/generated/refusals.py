@@ -1,0 +1,92 @@
+"""The errors with which a job may be refused: each names a part, and is fair only to a job that has that part."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.runtime.training.generated.job import LOCAL, MESHED, Job
+
+SHARDED = ("zero", "fsdp", "hsdp", *MESHED)
+SERVER = "parameter_server"
+
+
+class Refusal(NamedTuple):
+    cause: str
+    pattern: str
+    is_fair: Callable[[Job], object]
+
+
+def _under(*strategies: str, has: Callable[[Job], object]) -> Callable[[Job], object]:
+    return lambda job: job.strategy in strategies and has(job)
+
+
+def _uses_updated_weights(job: Job) -> bool:
+    return job.second in ("average_after", "averaged_model") or "clamped" in job.traits
+
+
+def _reads_weights(job: Job) -> bool:
+    return job.penalty or job.second == "teacher_before" or _uses_updated_weights(job)
+
+
+REFUSALS = (
+    Refusal(
+        "a loader's batch cannot be cut",
+        "accumulate cuts a batch",
+        lambda job: job.source == "loader" and job.accumulate > 1 and job.shape != "pairs",
+    ),
+    Refusal(
+        "a loader's batch is a dataclass",
+        "A batch must contain a tensor; Fields",
+        lambda job: job.source == "loader" and job.shape == "dataclass",
+    ),
+    Refusal(
+        "extra state in stages or slices",
+        "has get_extra_state",
+        _under(*MESHED, has=lambda job: "calls_in_extra_state" in job.layers),
+    ),
+    Refusal(
+        "weights are read outside of their stage",
+        "is used outside of its layer's turn",
+        _under(*MESHED, has=_reads_weights),
+    ),
+    Refusal(
+        "weights are used after the update",
+        "uses the parameter .* after dist.backward",
+        _under(*SHARDED, SERVER, has=_uses_updated_weights),
+    ),
+    Refusal(
+        "gradients are read",
+        "uses (the|a) gradient",
+        _under(*SHARDED, SERVER, has=lambda job: job.clip == "torch"),
+    ),
+    Refusal(
+        "sparse gradients",
+        "The gradient of 'tokens.weight' is sparse|cannot cut 'tokens' with max_norm, sparse",
+        _under(*SHARDED, SERVER, has=lambda job: "sparse" in job.traits),
+    ),
+    Refusal(
+        "an optimizer needs all gradients",
+        "optimizer WholeNorm",
+        _under(*SHARDED, SERVER, has=lambda job: job.optimizer == "whole_norm"),
+    ),
+    Refusal(
+        "a hook on a sliced parameter",
+        "'tokens.weight' has a hook",
+        lambda job: "row_hook" in job.traits and "ends" in job.plan,
+    ),
+    Refusal(
+        "a plateau without the others' loss",
+        "cannot step a ReduceLROnPlateau",
+        _under(*LOCAL, SERVER, has=lambda job: job.scheduler == "plateau"),
+    ),
+)
+
+
+def cause_of(job: Job, error: str) -> str | None:
+    """Why the job was refused; None if ``error`` is no refusal, or names nothing that the job has."""
+    if not error.startswith("DistroMLError: "):
+        return None
+    fair = (one for one in REFUSALS if re.search(one.pattern, error) and one.is_fair(job))
+    return next((one.cause for one in fair), None)
