@@ -6,7 +6,7 @@ They stay the objects that ``build_model`` made, with their hooks and flags. Onl
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, ClassVar, NoReturn
 
 import torch
@@ -19,6 +19,7 @@ from distroml.runtime.training.fully_sharded.calls import (
     in_backward,
 )
 from distroml.runtime.training.fully_sharded.flat_memory import FlatMemory, Pool
+from distroml.runtime.training.replaced_forward import forwarding
 from distroml.runtime.training.sharded.guards import uses_values
 from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import hollow
@@ -109,8 +110,11 @@ class ModuleUnit(Unit):
     ) -> None:
         super().__init__(names, pieces, fetch)
         self._module, self._inner = module, module.forward
-        self._own_forward: Any = None
-        self._absent = type("Parameter", (_Absent,), {"unit": self})
+        self._replaced = ExitStack()
+        self._absent = {
+            kind: type(kind.__name__, (_Absent, kind), {"unit": self})
+            for kind in set(self._classes.values())
+        }
         self._has_warned = False
         forms = {name: pieces.forms[name] for name in names}
         self._memory = FlatMemory(forms, pool)
@@ -129,14 +133,12 @@ class ModuleUnit(Unit):
         self._pin()
 
     def _begin(self) -> None:
-        self._inner, self._own_forward = self._module.forward, vars(self._module).get("forward")
-        self._module.forward = self._forward
+        self._inner = self._module.forward
+        self._replaced.enter_context(forwarding(self._module, self._forward))
         self._mark_absent()
 
     def _end(self) -> None:
-        del self._module.forward
-        if self._own_forward is not None:
-            self._module.forward = self._own_forward
+        self._replaced.close()
         super()._end()
         self._memory.free()
         self.calls.clear()
@@ -191,8 +193,8 @@ class ModuleUnit(Unit):
 
     def _mark_absent(self) -> None:
         self._point_at(self._hollow)
-        for parameter in self.parameters.values():
-            parameter.__class__ = self._absent
+        for name, parameter in self.parameters.items():
+            parameter.__class__ = self._absent[self._classes[name]]
 
 
 class _Absent(nn.Parameter):

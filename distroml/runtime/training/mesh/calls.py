@@ -7,15 +7,15 @@ freezing a layer, holds on all stages. Torch's random numbers go on from stage t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.replaced_forward import forwarding as forwarding
 
 _PLACE = ("rank", "world_size", "local_rank", "device", "shards")
 
@@ -59,19 +59,6 @@ def needs_one_pass(does: str) -> DistroMLError:
         f"train_step {does}. With pipeline or tensor parallelism it calls the model once and then dist.backward once, for "
         "each batch. Move further passes into the model, or use the strategy zero."
     )
-
-
-@contextmanager
-def forwarding(model: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Let calls of ``model`` go to ``forward``."""
-    own = vars(model).get("forward")
-    vars(model)["forward"] = forward
-    try:
-        yield
-    finally:
-        del vars(model)["forward"]
-        if own is not None:
-            vars(model)["forward"] = own
 
 
 def random_state(device: torch.device) -> list[Tensor]:

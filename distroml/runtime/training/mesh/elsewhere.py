@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any
 
 from torch import nn
@@ -11,6 +12,8 @@ from torch import nn
 from distroml.errors import DistroMLError
 from distroml.runtime.training.sharded.guards import uses_values
 from distroml.runtime.training.torch_compat import DisableTorchFunctionSubclass, tree_leaves
+
+MAX_CLASSES = 4096
 
 
 def elsewhere(name: str) -> type[nn.Parameter]:
@@ -34,13 +37,20 @@ class _Elsewhere(nn.Parameter):
             return func(*args, **kwargs or {})
 
 
+@lru_cache(MAX_CLASSES)
+def _guarded(guard: type[nn.Parameter], own: type[nn.Parameter]) -> type[nn.Parameter]:
+    """A guard that is still of the user's subclass of ``Parameter``."""
+    return guard if issubclass(own, _Elsewhere) else type(own.__name__, (guard, own), {})
+
+
 @contextmanager
 def with_classes(classes: Mapping[nn.Parameter, type[nn.Parameter]]) -> Iterator[None]:
     """Meanwhile the parameters are of these classes."""
     before = {parameter: type(parameter) for parameter in classes}
     try:
         for parameter, kind in classes.items():
-            parameter.__class__ = kind
+            is_plain = before[parameter] is nn.Parameter or not issubclass(kind, _Elsewhere)
+            parameter.__class__ = kind if is_plain else _guarded(kind, before[parameter])
         yield
     finally:
         for parameter, kind in before.items():

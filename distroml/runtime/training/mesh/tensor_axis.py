@@ -17,6 +17,7 @@ from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.group.collectives import Group
 from distroml.runtime.training.mesh.sliced import Sliced, SliceGroup, gathered, is_in_slices
 from distroml.runtime.training.mesh.tensor_plan import dimension_of, styles_of
+from distroml.runtime.training.replaced_forward import forwarding
 from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.torch_compat import DisableTorchFunctionSubclass, backward_hooks
 
@@ -55,8 +56,7 @@ class TensorAxis:
         layers = _Layers(SliceGroup(group, tuple(ranks)), self.regions, slices)
         with ExitStack() as undo:
             for layer, style in self._styles.items():
-                vars(layer)["forward"] = partial(getattr(layers, style), layer)
-                undo.callback(vars(layer).pop, "forward")
+                undo.enter_context(forwarding(layer, partial(layers.forward, style, layer)))
                 # torch's transformer layers bypass the forward of inner layers that have no hook.
                 undo.enter_context(layer.register_forward_pre_hook(lambda *_: None))
             yield
@@ -76,6 +76,11 @@ class _Layers:
     group: SliceGroup
     regions: Mapping[nn.Parameter, list[Region]]
     slices: Mapping[nn.Parameter, Mapping[int, Tensor]]
+
+    def forward(self, style: str, layer: nn.Module, input: Tensor) -> Tensor:
+        """``input`` is what torch's layers call their argument."""
+        outputs: Tensor = getattr(self, style)(layer, input)
+        return outputs
 
     def colwise(self, layer: nn.Module, inputs: Tensor) -> Sliced:
         """Each slice computes some of the outputs."""

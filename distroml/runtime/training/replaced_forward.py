@@ -1,0 +1,42 @@
+"""Puts another function in the place of a module's ``forward``, unseen by code that inspects it.
+
+Models choose the arguments for a layer by its signature, and so do ``generate`` and ``Trainer`` of transformers.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+
+
+@contextmanager
+def forwarding(module: nn.Module, call: Callable[..., Any]) -> Iterator[None]:
+    """Meanwhile calls of ``module`` go to ``call``."""
+    own = vars(module).get("forward")
+    vars(module)["forward"] = _Forward(module.forward, call)
+    try:
+        yield
+    finally:
+        del vars(module)["forward"]
+        if own is not None:
+            vars(module)["forward"] = own
+
+
+class _Forward:
+    """Has all attributes of the original. ``functools.wraps`` would leave out ``__code__``, ``__func__`` and ``__self__``."""
+
+    def __init__(self, original: Callable[..., Any], call: Callable[..., Any]) -> None:
+        self.__wrapped__, self.__doc__, self._call = original, original.__doc__, call
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._call(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "__wrapped__"), name)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _Forward:
+        return _Forward(copy.deepcopy(self.__wrapped__, memo), copy.deepcopy(self._call, memo))
