@@ -217,6 +217,20 @@ def _compiled_module() -> object:
 
 COMPILED: Final = _attribute(Part.TRAINING, "OptimizedModule._orig_mod", _compiled_module) + "."
 """What ``torch.compile`` puts into the names of a model's parts."""
+_activation_wrapper = _late(
+    Part.TRAINING, "torch.distributed.algorithms._checkpoint.checkpoint_wrapper:ActivationWrapper"
+)
+
+
+def _wrapped_module() -> object:
+    """Has the attributes that the constructor names; the class is abstract."""
+    return SimpleNamespace(**dict.fromkeys(_activation_wrapper().__init__.__code__.co_names))
+
+
+CHECKPOINTED: Final = (
+    _attribute(Part.TRAINING, "ActivationWrapper._checkpoint_wrapped_module", _wrapped_module) + "."
+)
+"""What ``checkpoint_wrapper`` and ``offload_wrapper`` put into them, except in a ``state_dict``."""
 
 
 # --- tensors and their memory --------------------------------------------------------------------------------------
@@ -228,9 +242,12 @@ base_of: Callable[[Tensor], Tensor | None] = attrgetter(
     _attribute(Part.FSDP, "Tensor._base", lambda: Tensor)
 )
 """The tensor that it is a view of."""
-backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(
-    _attribute(Part.MESH, "Tensor._backward_hooks", lambda: Tensor)
+TENSOR_HOOKS: Final = (
+    _attribute(Part.TRAINING, "Tensor._backward_hooks", lambda: Tensor),
+    _attribute(Part.TRAINING, "Tensor._post_accumulate_grad_hooks", lambda: Tensor),
 )
+"""A tensor's tables of hooks. Assigning one registers it with autograd."""
+backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[0])
 storage_id: Callable[[UntypedStorage], int] = attrgetter(
     _attribute(Part.TRAINING, "UntypedStorage._cdata", lambda: UntypedStorage)
 )
@@ -270,7 +287,18 @@ tree_map_only: Callable[..., Any] = _object(Part.SHARDING, "torch.utils._pytree:
 
 def _node() -> object:
     with torch.enable_grad():
-        return torch.zeros((), device="cpu", requires_grad=True).neg().grad_fn
+        return torch.zeros((), device="cpu", requires_grad=True).div(2).grad_fn
+
+
+_SAVED = _attribute(Part.TRAINING, "Node._saved_other", _node).removesuffix("other")
+_PACKED = _attribute(Part.TRAINING, "Node._raw_saved_other", _node).removesuffix("other")
+
+
+def saved_by(node: Node, name: str) -> Any:
+    """What a node keeps for the backward pass; None if it has no such thing, or if unpacking it may repeat a forward pass."""
+    packed = getattr(node, _PACKED + name, None)
+    is_hooked = getattr(packed, "unpack_hook", None) is not None
+    return None if is_hooked else getattr(node, _SAVED + name, None)
 
 
 node_number: Callable[[Node], int] = methodcaller(_attribute(Part.FSDP, "Node._sequence_nr", _node))
