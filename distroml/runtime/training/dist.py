@@ -14,13 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from distroml.runtime.training import step_checks
+from distroml.runtime.control.console import say
+from distroml.runtime.training import arithmetic, step_checks
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -41,6 +42,8 @@ from distroml.runtime.training.step_notes import BUSY as BUSY
 from distroml.runtime.training.step_notes import ShardNote, StepTotals
 from distroml.runtime.training.step_rules import GradientExchange, StepRules
 from distroml.runtime.training.step_start import StepStart
+from distroml.runtime.training.weighting.shares import OF_A_SUM, Share, by_samples, share_of
+from distroml.runtime.training.weighting.units import Weights
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
@@ -113,6 +116,12 @@ class Dist(Exchanges):
         """How often each trained parameter had been changed in place when its gradient was there."""
         self._current: OpenStep | None = None
         self._waited_before_s = 0.0
+        self.count_units: list[tuple[float, float]] = []
+        """The run's (``weighting.units``), which a complete step changes in place."""
+        self._weights = Weights(group, shards)
+        self.counted = 0.0
+        """What the loss of the last ``backward`` was a mean over."""
+        self._remarks: set[str] = set()
 
     def attach(
         self,
@@ -169,19 +178,23 @@ class Dist(Exchanges):
 
     # --- for adapters ------------------------------------------------------------------------------------------
 
-    def backward(self, loss: Tensor, **metrics: Tensor | float) -> None:
-        """Backward pass of ``loss``, the mean over this call's samples, for the mean over the global batch.
+    def backward(
+        self, loss: Tensor, *, count: Tensor | float | None = None, **metrics: Tensor | float
+    ) -> None:
+        """Backward pass of ``loss``, a mean over this call's samples or targets, for the mean over the global batch.
 
         After it, each rank holds the same gradients, and draws the same random numbers. As with ``loss.backward()``,
         gradients are added to those that are there and that no optimizer has used yet, of this step or of earlier ones.
 
         Args:
+            count: what ``loss`` is the mean over, such as the tokens that are no padding; a part with 0 adds nothing. None: the
+                adapter's ``loss_count``, or else what the loss was divided by.
             metrics: further means over the samples, the same names on each rank; they become means over the global batch.
 
         Raises:
             CollectiveBroken: another rank is gone.
             StepWithdrawn: the run was over before this step.
-            DistroMLError: it is called more than once in a step where that is not supported.
+            DistroMLError: it is called more than once in a step where that is not supported, or ``count`` is needed.
         """
         step_checks.check_loss(loss)
         step = self._step()
@@ -200,18 +213,25 @@ class Dist(Exchanges):
             step.has_mixed = True
             if not self._watch.used:  # a forward pass may have done it, by the samples of this rank
                 step.notes[step.place].parameters = self._trained.fingerprint()
-        self._take_note(float(unscaled(loss)), as_metrics(metrics, "dist.backward"))
+        if count is not None and arithmetic.is_first():
+            metrics["count"] = count
+        share = share_of(loss, step.count if count is None else count, self.samples, step.batch)
+        self._take_note(float(unscaled(loss)), as_metrics(metrics, "dist.backward"), share)
         if step.place == 0 and not step.adding:
             step.kept = self._gradients.set_aside()
         self._rules.before_backward(step.state, loss)
         with at_full_precision(self.device.type):
-            rows = self._exchange(loss, step)
+            rows = self._exchange(loss, step, share)
         if not step.last:
             raise ShardDone
+        totals = self._read_notes(rows)
+        excess = self._weights.excess(step.calls - 1, totals.counted, totals.samples)
+        self._rules.normalize(self._trained.all, 1.0 if self._sync is None else excess)
+        self._remark_on(share, excess)
         if self._scale is not None:
             self._rules.scale_down(self._trained.all, self._scale)
         self._gradients.add(step.kept)
-        self._conclude(rows)
+        self._conclude(totals)
         if self._update_seed is not None:
             # Noise on gradients or weights must be the same on all ranks.
             seed_all(self._update_seed, "update", self.step, step.calls)
@@ -255,6 +275,7 @@ class Dist(Exchanges):
         self._versions = self._trained.versions()
         self._statistics.remember()
         self._watch.begin()
+        self._weights.begin_step(self.count_units)
         self._rules.begin_step()
         if self._sync is not None:
             self._sync.in_step = True
@@ -279,6 +300,11 @@ class Dist(Exchanges):
         self.shard, self.epoch = self.shards.mine[place], shard.epoch
         self.samples, self.batch_samples = samples, shard.batch_samples
 
+    def describe_part(self, batch: Any, count: object) -> None:
+        """The present part's batch, and what the adapter's ``loss_count`` says of it."""
+        step = self._step()
+        step.batch, step.count = batch, count
+
     def end_part(self, loss: Tensor | float | None) -> None:
         """``train_step`` has returned; ``loss`` is used if it did not call ``backward``.
 
@@ -289,15 +315,16 @@ class Dist(Exchanges):
         if step.calls > 0:
             return
         step.flags |= SKIPPED
-        self._take_note(0.0 if loss is None else float(loss), {})
+        share = by_samples(self.samples)
+        self._take_note(0.0 if loss is None else float(loss), {}, share)
         # Do the same exchange as ranks that called backward, or the collectives would be
         # mismatched.
         kept = self._gradients.set_aside()
-        rows = self._exchange(None, step)
+        rows = self._exchange(None, step, share)
         for parameter in self._trained.all:
             parameter.grad = kept.get(parameter)
         if step.last:
-            self._conclude(rows)
+            self._conclude(self._read_notes(rows))
 
     @property
     def _in_step(self) -> bool:
@@ -334,6 +361,7 @@ class Dist(Exchanges):
             self._sync.in_step = False
         state.exchanges_after_moving |= step.has_mixed
         self._watch.end()
+        self.count_units[:] = self._weights.next_units()
         self._rules.end_step()
         self._gradients.check_optimizers()
         moved_by_hand = not self._watch.used and self.has_moved
@@ -356,28 +384,44 @@ class Dist(Exchanges):
 
     # --- gradients ---------------------------------------------------------------------------------------------
 
-    def _exchange(self, loss: Tensor | None, step: OpenStep) -> Tensor | None:
+    def _exchange(self, loss: Tensor | None, step: OpenStep, share: Share) -> Tensor | None:
         """Run backward. After the rank's last part, also exchange, and return the notes of all
         shards."""
         if loss is not None and self._scale is not None:
             loss = loss.float() * self._scale.scale
-        packed = self._notes.packed
+        packed, call = self._notes.packed, max(0, step.calls - 1)
+        if self._weights.lacks_unit(call):
+            self._agree_on_unit(share)
+        weight = self._weights.unit(call).as_samples(share.counted) / self.batch_samples
         if self._sync is None:
-            if loss is not None:
+            if loss is not None and not (self.samples and share.is_void):
                 loss.backward()
             alone = self.shards.count == 1
             return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
         riding = step.last and self._sync.carries_notes
         pending = self._group.all_gather_async(packed) if step.last and not riding else None
         rows = self._sync.backward(
-            None if loss is None else loss * (self.samples / self.batch_samples),
+            None if loss is None else loss * weight,
             step.place,
-            silent=loss is None or self.samples == 0,
+            silent=loss is None or share.is_void,
             adding=step.adding,
             last=step.last,
             notes=packed if riding else None,
         )
         return rows if pending is None else self._notes.by_shard(pending.wait())
+
+    def _agree_on_unit(self, share: Share) -> None:
+        if self.before_exchange is not None:
+            self.before_exchange()
+        self._weights.agree(share)
+
+    def _remark_on(self, share: Share, excess: float) -> None:
+        """Say once what was assumed of the loss, where it makes a difference."""
+        matters = excess != 1 or share.remark == OF_A_SUM
+        is_new = share.remark and share.remark not in self._remarks
+        if is_new and matters and self.rank == 0 and self._sync is not None:
+            self._remarks.add(share.remark)
+            say(share.remark)
 
     def _follow_the_model(self) -> None:
         """Take note of changes that the user's code has made to the model."""
@@ -398,19 +442,24 @@ class Dist(Exchanges):
             raise RuntimeError("no step is under way")
         return self._current
 
-    def _take_note(self, loss: float, metrics: dict[str, float]) -> None:
+    def _take_note(self, loss: float, metrics: dict[str, float], share: Share) -> None:
         step = self._step()
-        step.count_part(loss, metrics, self.samples)
+        step.count_part(loss, metrics, share)
+        self.counted = share.counted
         self._notes.write(step, self.waited_s)
         self.busy = bool(step.flags & BUSY)
 
-    def _conclude(self, rows: Tensor | None) -> None:
+    def _read_notes(self, rows: Tensor | None) -> StepTotals:
         """Compute the step's totals and the model's running statistics from the notes of all shards."""
         step = self._step()
         assert rows is not None  # the rank's last part brings them
         self._group.check()
         totals = self._notes.read(step, rows)
         step_checks.check_ranks_agree(totals)
+        return totals
+
+    def _conclude(self, totals: StepTotals) -> None:
+        step = self._step()
         step.totals = replace(totals.after(step.totals), flags=totals.flags & ~(CALLED | SKIPPED))
         self._versions = self._trained.versions()
         waited_s = self._sync.waited_s if self._sync else 0.0

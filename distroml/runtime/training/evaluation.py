@@ -6,16 +6,19 @@ numbers.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import math
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from distroml.runtime.training import modes
+from distroml.runtime.training import arithmetic, modes
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device import moved
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.weighting.shares import IGNORED, share_of
 
 if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
@@ -45,26 +48,54 @@ def evaluate(adapter: FrameworkAdapter, state: TrainState, dist: Dist) -> dict[s
             indices = np.arange(chunk * size, min(len(dataset), (chunk + 1) * size))
             batch = moved(dataset.batch(indices), dist.device)
             outputs = adapter.forward(state.model, batch)
-            means = {"eval_loss": adapter.loss(outputs, batch)}
-            means |= adapter.measure(outputs, batch)
+            loss, counted = _loss_of(adapter, outputs, batch, len(indices))
+            means = {"eval_loss": loss} | adapter.measure(outputs, batch)
             names = sorted(means)
-            rows.append([float(len(indices)), *(float(means[name]) for name in names)])
+            weights = _weights(adapter, names, batch, len(indices)) | {"eval_loss": counted}
+            rows.append([one for name in names for one in (weights[name], float(means[name]))])
     return _combine(names, rows, chunks, per_rank, dist)
+
+
+def _loss_of(
+    adapter: FrameworkAdapter, outputs: Any, batch: Any, samples: int
+) -> tuple[Any, float]:
+    """A chunk's loss, and what that is a mean over."""
+    if arithmetic.is_first():
+        return adapter.loss(outputs, batch), samples
+    count = adapter.loss_count(batch)
+    is_traced = count is None and type(outputs) is Tensor and outputs.is_floating_point()
+    with torch.set_grad_enabled(is_traced):
+        if is_traced:  # the loss gets a graph to read the count from, without a copy of the outputs
+            outputs = outputs.detach().contiguous().add_(outputs.new_zeros((), requires_grad=True))
+        loss = torch.as_tensor(adapter.loss(outputs, batch))
+    is_known = loss.requires_grad or count is not None
+    return loss.detach(), share_of(loss, count, samples, batch).counted if is_known else samples
+
+
+def _weights(
+    adapter: FrameworkAdapter, names: list[str], batch: Any, samples: int
+) -> dict[str, float]:
+    """The user's own metrics are means over samples, and the default accuracy is one over targets."""
+    weights = dict.fromkeys(names, float(samples))
+    is_default = type(adapter).measure.__qualname__ == "FrameworkAdapter.measure"
+    if is_default and "accuracy" in weights and not arithmetic.is_first():
+        weights["accuracy"] = float((batch[1] != IGNORED).sum())
+    return weights
 
 
 def _combine(
     names: list[str], rows: list[list[float]], chunks: int, per_rank: int, dist: Dist
 ) -> dict[str, float]:
-    """Gather all ranks' chunk rows [samples, means...] and average them in chunk order."""
-    width = 1 + len(names)
+    """Gather all ranks' chunk rows [weight, mean, weight, mean, ...] and average them in chunk order."""
+    width = 2 * len(names)
     flat = [value for row in rows for value in row]
     flat += [0.0] * (per_rank * width - len(flat))
     gathered = dist.all_gather(flat)
-    totals = [0.0] * width
+    sums, weights = dict.fromkeys(names, 0.0), dict.fromkeys(names, 0.0)
     for chunk in range(chunks):
         begin = (chunk // dist.world_size) * width
         row = gathered[chunk % dist.world_size][begin : begin + width]
-        totals[0] += row[0]
-        for i in range(1, width):
-            totals[i] += row[0] * row[i]
-    return {name: totals[1 + i] / totals[0] for i, name in enumerate(names)}
+        for name, weight, mean in zip(names, row[::2], row[1::2], strict=True):
+            weights[name] += weight
+            sums[name] += weight * mean if weight else 0.0
+    return {name: sums[name] / weights[name] if weights[name] else math.nan for name in names}

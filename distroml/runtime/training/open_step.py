@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.statistics import RunningStatistics
 from distroml.runtime.training.step_notes import BUSY, ShardNote, StepTotals
 from distroml.runtime.training.step_start import StepStart
+from distroml.runtime.training.weighting.shares import Share
 
 if TYPE_CHECKING:
     from distroml.runtime.training.batches.indexed import LocalBatch
@@ -57,11 +58,15 @@ class OpenStep:
     """Whether it has exchanged gradients after parameters had changed."""
     totals: StepTotals | None = None
     save_request: int = ANY_REQUEST
+    batch: Any = None
+    """The present part."""
+    count: object = None
+    """What the adapter's ``loss_count`` says of it."""
 
-    def count_part(self, loss: float, metrics: dict[str, float], samples: int) -> None:
+    def count_part(self, loss: float, metrics: dict[str, float], share: Share) -> None:
         """Add a part to its shard's note. With the last one, ask whether this rank could save after the step."""
         note = self.notes[self.place]
-        note.add(loss, metrics, samples)
+        note.add(loss, metrics, share)
         if set(note.sums) != set(self.notes[0].sums):
             raise DistroMLError(
                 "dist.backward was given different metrics for the shards of a batch: "

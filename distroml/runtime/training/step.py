@@ -8,7 +8,7 @@ from typing import Any
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.batches.parts import parts_of
+from distroml.runtime.training.batches.parts import Cutting, parts_of
 from distroml.runtime.training.dist import Dist, ShardDone
 from distroml.runtime.training.ending import StepWithdrawn
 from distroml.runtime.training.group.device import moved
@@ -49,10 +49,10 @@ def take_step(
     further: dict[str, Any] = {}
     try:
         for place, shard in enumerate(shards):
-            accumulate = adapter.spec.hyperparameters.accumulate
-            parts = parts_of(shard.batch, shard.samples, accumulate, dist.least_samples)
+            parts = parts_in(shard, adapter, dist)
             for number, (part, samples) in enumerate(parts):
                 dist.begin_part(state, place, samples, number, len(parts))
+                dist.describe_part(part, adapter.loss_count(part))
                 seed_part(adapter.spec.seed, dist.step, dist.shard, number)
                 try:
                     with (
@@ -75,6 +75,12 @@ def take_step(
         dist.roll_back(state)
         raise
     return state, dist.end_step(state), further
+
+
+def parts_in(shard: LocalBatch, adapter: FrameworkAdapter, dist: Dist) -> Sequence[tuple[Any, int]]:
+    """The batches for which ``train_step`` runs, each with the number of its samples."""
+    cutting = Cutting(adapter.spec.hyperparameters.accumulate, dist.least_samples)
+    return parts_of(shard.batch, shard.samples, cutting, adapter.slice_batch)
 
 
 def _checked(given: Any, state: TrainState) -> tuple[TrainState, dict[str, Any]]:

@@ -10,13 +10,14 @@ from distroml.runtime.training.open_step import CALLED, SKIPPED
 from distroml.runtime.training.state.as_built import added
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step_notes import StepTotals
+from distroml.runtime.training.weighting.shares import refusal
 
 
 def check_loss(loss: Tensor) -> None:
     """Refuse a loss of several elements."""
     if loss.numel() != 1:
         raise DistroMLError(
-            f"dist.backward needs one number, the mean loss over the samples, and was given a tensor of shape {list(loss.shape)}."
+            f"dist.backward needs one number, the mean loss, and was given a tensor of shape {list(loss.shape)}."
         )
 
 
@@ -61,3 +62,5 @@ def check_ranks_agree(totals: StepTotals) -> None:
             "train_step called dist.backward for some parts of the batch and not for others. Call it for each of them; where a "
             "loss is not to count, give one that is zero, such as 0 * outputs.nan_to_num().sum()."
         )
+    if not totals.adds_up:
+        raise refusal()

@@ -71,7 +71,7 @@ class StepMetrics:
         due = self._whole and (own_loss is None or self._step % LOOK_EVERY_N_STEPS == 0)
         if not (further or due or own_loss):
             return own_loss
-        row = _row(further, samples, loss_in(self._returned))
+        row = _row(further, samples, loss_in(self._returned), dist.counted)
         try:
             rows = dist.all_gather(row)
         except CollectiveBroken:
@@ -111,7 +111,9 @@ def loss_in(returned: Mapping[str, Any]) -> float | None:
 # --- what a rank tells the others --------------------------------------------------------------------------------
 
 
-def _row(further: Mapping[str, float], samples: int, loss: float | None) -> list[float]:
+def _row(
+    further: Mapping[str, float], samples: int, loss: float | None, counted: float
+) -> list[float]:
     """Pack metrics into a fixed-length row, so that ranks can detect differing names; mismatched
     sizes would break the collective."""
     names = sorted(further)
@@ -121,19 +123,23 @@ def _row(further: Mapping[str, float], samples: int, loss: float | None) -> list
         float(int.from_bytes(digest)),
         samples,
         0.0 if loss is None else samples,
-        0.0 if loss is None or not samples else loss * samples,
+        counted,
+        0.0 if loss is None or not counted else loss * counted,
         *sums,
         *[0.0] * (MAX_METRIC_NAMES - len(sums)),
     ]
 
 
 def _means(rows: Sequence[Sequence[float]]) -> tuple[float | None, list[float]]:
-    """The means of the loss (None unless all ranks have one) and of the metrics over all samples,
+    """The means of the loss over what was counted (None unless all ranks have one), and of the metrics over all samples,
     summed in the order of the rows."""
-    _, samples, with_loss, loss, *sums = (sum(column) for column in zip(*rows, strict=True))
+    _, samples, with_loss, counted, loss, *sums = (
+        sum(column) for column in zip(*rows, strict=True)
+    )
     if not samples:
         return None, []
-    return loss / samples if with_loss == samples else None, [one / samples for one in sums]
+    mean = loss / (counted or 1.0) if with_loss == samples else None
+    return mean, [one / samples for one in sums]
 
 
 def _check_same_names(

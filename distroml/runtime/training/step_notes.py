@@ -14,6 +14,7 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.ledger import NO_IDS
+from distroml.runtime.training.weighting.shares import DIVISORS, Share, add_up, sample_of
 
 BUSY = 8
 """A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
@@ -35,9 +36,16 @@ class Fixed(NamedTuple):
     options: float
     """A hash of the optimizers' options when the step began."""
     data_wait_s: float
+    counted: float
+    adds_up: float
+    """Whether the shard's parts can be weighted by what they counted."""
+    part_samples: float
+    part_counted: float
+    part_factor: float
+    """Of one of its parts, whose divisors follow the note."""
 
 
-FIXED_BYTES = 8 * len(Fixed._fields)
+FIXED_BYTES = 8 * (len(Fixed._fields) + DIVISORS)
 
 
 @dataclass(frozen=True)
@@ -59,6 +67,13 @@ class StepTotals:
     """Whether all had the same parameters, as far as they looked."""
     data_wait_s: float = 0.0
     """The longest that a rank waited for a registered dataset."""
+    samples: float = 0.0
+    counted: float = 0.0
+    """What ``loss`` is the mean over."""
+    adds_up: bool = True
+    """Whether weighting the parts by what they counted gives the loss of the whole batch."""
+    sample: Share = Share(0, 0.0)
+    """One of the parts."""
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
         """Combine these totals, of a step's latest backward pass, with those of its earlier
@@ -77,21 +92,23 @@ class ShardNote:
     ids: tuple[float, float] = NO_IDS
     data_wait_s: float = 0.0
     loss_sum: float = 0.0
-    samples: int = 0
+    shares: list[Share] = field(default_factory=list)
+    """One for each part."""
     sums: dict[str, float] = field(default_factory=dict)
     """Each metric's sum over the samples."""
     parameters: int = 0
     """A fingerprint of the parameters, where they changed before this exchange."""
 
-    def add(self, loss: float, metrics: dict[str, float], samples: int) -> None:
-        """A part of ``samples`` had these means; without samples it counts nothing."""
+    def add(self, loss: float, metrics: dict[str, float], share: Share) -> None:
+        """A part had these means: the loss over what it counted, the metrics over its samples."""
         if self.sums and set(self.sums) != set(metrics):
             raise DistroMLError(
                 f"dist.backward was given different metrics for the parts of a batch: {sorted(metrics)}, "
                 f"{sorted(self.sums)}"
             )
-        self.samples += samples
-        self.loss_sum += loss * samples if samples else 0.0
+        samples = share.samples
+        self.shares.append(share)
+        self.loss_sum += loss * share.counted if share.counted else 0.0
         for name, mean in metrics.items():
             self.sums[name] = self.sums.get(name, 0.0) + (mean * samples if samples else 0.0)
 
@@ -107,11 +124,13 @@ def write(
     options: int,
 ) -> None:
     """Pack ``note`` into the bytes of ``row``."""
+    shares, part = note.shares, sample_of(note.shares)
     fixed = Fixed(
-        step, note.loss_sum, note.samples, flags, waited_s, *note.ids, save_request, note.parameters, options,
-        note.data_wait_s,
+        step, note.loss_sum, sum(one.samples for one in shares), flags, waited_s, *note.ids, save_request,
+        note.parameters, options, note.data_wait_s, sum(one.counted for one in shares),
+        add_up(shares, is_first_step=step == 0), part.samples, part.counted, part.factor,
     )  # fmt: skip
-    values = [*fixed, *(note.sums[name] for name in sorted(note.sums))]
+    values = [*fixed, *part.divisors, *(note.sums[name] for name in sorted(note.sums))]
     row.copy_(torch.tensor(values, dtype=torch.float64).view(torch.uint8))
 
 
@@ -131,8 +150,8 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         DistroMLError: a rank was not in this step's exchange.
     """
     packed = rows.contiguous().view(torch.float64).view(len(rows), -1).tolist()
-    width = len(Fixed._fields)
-    notes = [Fixed(*row[:width]) for row in packed]
+    fixed, width = len(Fixed._fields), FIXED_BYTES // 8
+    notes = [Fixed(*row[:fixed]) for row in packed]
     if any(note.step != step for note in notes):
         raise DistroMLError(
             "The workers exchanged different things at the same time. train_step must return the same metrics on all of them in the "
@@ -143,12 +162,17 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
             "The optimizers' options (learning rate and the like) are not the same on all workers any more. Set them by what all "
             "workers know, such as dist.step or a metric of evaluate, not by a worker's own loss."
         )
-    total = max(sum(note.samples for note in notes), 1.0)
+    samples, counted = sum(note.samples for note in notes), sum(note.counted for note in notes)
+    total = max(samples, 1.0)
+    parts = [
+        Share(int(note.part_samples), note.part_counted, tuple(row[fixed:width]), note.part_factor)
+        for note, row in zip(notes, packed, strict=True)
+    ]
     flags = 0
     for note in notes:
         flags |= int(note.flags)
     totals = StepTotals(
-        loss=sum(note.loss_sum for note in notes) / total,
+        loss=sum(note.loss_sum for note in notes) / (counted or 1.0),
         metrics={
             name: sum(row[width + at] for row in packed) / total for at, name in enumerate(names)
         },
@@ -159,5 +183,9 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         save_request=int(min(note.save_request for note in notes)),
         agree=len({note.parameters for note in notes}) == 1,
         data_wait_s=max(note.data_wait_s for note in notes),
+        samples=samples,
+        counted=counted,
+        adds_up=all(note.adds_up for note in notes) and add_up(parts, is_first_step=step == 0),
+        sample=sample_of(parts),
     )
     return totals, [note.samples for note in notes]

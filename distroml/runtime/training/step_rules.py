@@ -63,6 +63,12 @@ class StepRules:
     def before_backward(self, state: TrainState, loss: Tensor) -> None:
         """``dist.backward`` was given this loss."""
 
+    def normalize(self, parameters: Iterable[nn.Parameter], excess: float) -> None:
+        """Divide the summed gradients by ``excess`` (``weighting.units``). May wait for other ranks."""
+        for parameter in parameters if excess != 1 else ():
+            if parameter.grad is not None:
+                parameter.grad.div_(excess)
+
     def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
         """Undo the scale of the loss; gradients that overflowed are dropped, so that no optimizer uses them."""
         with_gradient = [one for one in parameters if one.grad is not None]

@@ -7,8 +7,11 @@ from typing import Any
 
 from distroml.errors import DistroMLError, InvalidDataset
 from distroml.runtime.control.console import say
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.adapter import overrides
 from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatches
-from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in_parts
+from distroml.runtime.training.batches.parts import Cutting
 from distroml.runtime.training.batches.registered import (
     NAMES_VALUE,
     ORDER_VALUE,
@@ -29,11 +32,13 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
     """
     spec, knobs = prepared.plan.spec, prepared.plan.spec.hyperparameters
     if prepared.dataset is None and prepared.stream is None:
+        slices_itself = overrides(type(prepared.adapter), "slice_batch")
         return LoadedBatches(
             lambda shard: _build_loader(prepared, shard, dist.shards.count),
             spec.seed,
             dist,
             drop_last=knobs.drop_last,
+            checks_rows=knobs.accumulate > 1 and not (slices_itself or arithmetic.is_first()),
         )
     if prepared.source is None:
         if isinstance(prepared.dataset, Registered):
@@ -45,6 +50,7 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
                 epochs=knobs.epochs,
                 drop_last=knobs.drop_last,
                 least_samples=prepared.least_samples,
+                parts=knobs.accumulate,
             )
         elif prepared.dataset is not None:
             prepared.source = IndexedBatches(
@@ -53,6 +59,7 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
                 spec.seed,
                 drop_last=knobs.drop_last,
                 least_samples=prepared.least_samples,
+                parts=knobs.accumulate,
             )
         else:
             prepared.source = StreamedBatches(
@@ -63,6 +70,7 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
                 spec.seed,
                 drop_last=knobs.drop_last,
                 least_samples=prepared.least_samples,
+                parts=knobs.accumulate,
             )
     return prepared.source
 
@@ -99,7 +107,9 @@ def _build_loader(prepared: Prepared, shard: int, shards: int) -> Iterable[Any]:
             f"build_dataloader returned nothing for shard {shard} of {shards}. It must return an iterable of batches for "
             "each shard; leave it out where build_dataset is to be used."
         )
-    return loader
+    return collating_in_parts(
+        loader, Cutting(spec.hyperparameters.accumulate, prepared.least_samples)
+    )
 
 
 def _build_stream(prepared: Prepared) -> Any:

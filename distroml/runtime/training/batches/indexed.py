@@ -24,6 +24,7 @@ from distroml.runtime.data.order import Schedule
 from distroml.runtime.training.batches.collated import Collate, CollatedDataset
 from distroml.runtime.training.batches.datasets import Synthetic, TensorPairs, Windows
 from distroml.runtime.training.batches.ledger import NO_IDS, digest_ids
+from distroml.runtime.training.batches.parts import Cutting
 from distroml.runtime.training.batches.sample_order import Indices, SampleOrder
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.state.seeding import seed_all
@@ -113,6 +114,7 @@ class IndexedBatches(BatchSource):
 
     Args:
         least_samples: what the model needs at a time (``batch_norm``).
+        parts: of each shard's batch, at most.
     """
 
     has_ids = True
@@ -125,6 +127,7 @@ class IndexedBatches(BatchSource):
         *,
         drop_last: bool = False,
         least_samples: int = 1,
+        parts: int = 1,
     ) -> None:
         samples = len(dataset)
         schedule = schedule_of(samples, batch_size, drop_last, least_samples)
@@ -135,6 +138,7 @@ class IndexedBatches(BatchSource):
         self._dataset, self._schedule, self._seed = dataset, schedule, seed
         self._order = SampleOrder(samples, name, seed)
         self._draws = not isinstance(dataset, _BUILT_IN)
+        self._cutting = Cutting(parts, least_samples)
 
     def cursor(self, step: int) -> DataCursor:
         return self._schedule.cursor(step)
@@ -156,7 +160,7 @@ class IndexedBatches(BatchSource):
         shown = (begin, end) if end > begin else (first, min(last, first + STAND_IN_SAMPLES))
         ids = self._order.indices(cursor.epoch, *shown)
         return LocalBatch(
-            batch=self._dataset.batch(ids),
+            batch=self._cutting.joined(self._dataset.batch, ids),
             samples=end - begin,
             batch_samples=last - first,
             epoch=cursor.epoch,

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import BatchSampler
+from torch.utils.data import BatchSampler, DataLoader
 
 from distroml.errors import DistroMLError
 from distroml.reports import DataCursor
 from distroml.runtime.data.epochs import EpochEnds
-from distroml.runtime.training import torch_compat
+from distroml.runtime.training import arithmetic, torch_compat
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
+from distroml.runtime.training.batches.parts import Cutting, Parts, check_rows
 from distroml.runtime.training.state.own_generators import OwnGenerators
 from distroml.runtime.training.state.seeding import seed_all
 
@@ -33,6 +36,7 @@ class LoadedBatches(BatchSource):
     Args:
         build: makes the loader of a logical shard.
         drop_last: leave out the last batch of a loader where it is smaller than its first.
+        checks_rows: batches will be cut by the rows of their tensors.
     """
 
     has_ids = False
@@ -44,9 +48,11 @@ class LoadedBatches(BatchSource):
         ranks: Ranks,
         *,
         drop_last: bool = False,
+        checks_rows: bool = False,
     ) -> None:
         self._loaders = [
-            _Loader(build, shard, seed, drop_last=drop_last) for shard in ranks.shards.mine
+            _Loader(build, shard, seed, drop_last=drop_last, checks_rows=checks_rows)
+            for shard in ranks.shards.mine
         ]
         lengths = [loader.batches for loader in self._loaders]
         own = UNKNOWN if None in lengths else float(max(one or 0 for one in lengths))
@@ -125,8 +131,15 @@ class _Loader:
     """
 
     def __init__(
-        self, build: Callable[[int], Iterable[Any]], shard: int, seed: int, *, drop_last: bool
+        self,
+        build: Callable[[int], Iterable[Any]],
+        shard: int,
+        seed: int,
+        *,
+        drop_last: bool,
+        checks_rows: bool,
     ) -> None:
+        self._checks_rows = checks_rows
         self._build, self._shard, self._seed = build, shard, seed
         self._drops = drop_last
         self._loader: Any = build(shard)
@@ -162,8 +175,10 @@ class _Loader:
         self._ahead = None
         if batch is _NOTHING:
             return 0
-        self._last = batch
-        return samples_in(batch)
+        before, self._last, samples = self._last, batch, samples_in(batch)
+        if self._checks_rows and samples > 1:
+            check_rows(batch, samples, before)
+        return samples
 
     def look_ahead(self, step: int) -> bool:
         """Whether there is a batch for ``step``, the next one."""
@@ -187,6 +202,16 @@ class _Loader:
     def _seed_for(self, word: str, number: int) -> None:
         seed_all(self._seed, word, number, self._shard)
         self._own.seed(repr((self._seed, word, number, self._shard)).encode())
+
+
+def collating_in_parts(loader: Any, cutting: Cutting) -> Any:
+    """``loader``, or a copy that gives ``Parts`` where it is torch's own and collates samples."""
+    is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+    if cutting.most == 1 or arithmetic.is_first() or not is_plain or loader.batch_sampler is None:
+        return loader
+    loader = copy.copy(loader)
+    loader.collate_fn = partial(cutting.joined, loader.collate_fn)
+    return loader
 
 
 def _length(loader: Any, *, drop_last: bool) -> int | None:
@@ -243,6 +268,8 @@ def samples_in(batch: Any) -> int:
     Raises:
         DistroMLError: there is none in it.
     """
+    if isinstance(batch, Parts):
+        return sum(samples for _, samples in batch.parts)
     if isinstance(batch, (Tensor, np.ndarray)) and batch.ndim:
         return int(batch.shape[0])
     if isinstance(batch, Mapping):

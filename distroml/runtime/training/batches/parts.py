@@ -1,44 +1,122 @@
-"""A batch cut into parts that are computed one after the other, so that each needs less memory."""
+"""A logical shard's batch in parts that are computed one after the other, so that each needs less memory.
+
+Samples are shared out before they are collated, since only ``collate`` knows what of a batch belongs to which sample.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.data.order import rank_slice
+from distroml.runtime.training import arithmetic
+
+Slice = Callable[[Any, int, int], Any]
 
 
-def parts_of(batch: Any, samples: int, parts: int, least: int = 1) -> list[tuple[Any, int]]:
-    """``batch`` in at most ``parts`` parts of about the same size, each with the number of its samples.
+class Parts(NamedTuple):
+    """Stands for a batch that was made in parts. A tuple, so that a DataLoader pins what is in it."""
+
+    parts: list[tuple[Any, int]]
+    """Each with the number of its samples."""
+
+
+@dataclass(frozen=True)
+class Cutting:
+    """How a job cuts its batches.
 
     Args:
-        samples: in the batch; 0 for a stand-in, which stays whole.
-        least: what the model needs at a time.
+        most: parts of each, of about the same size.
+        least_samples: what the model needs at a time.
+    """
+
+    most: int = 1
+    least_samples: int = 1
+
+    def spans(self, samples: int) -> list[tuple[int, int]]:
+        count = max(1, min(self.most, samples // self.least_samples))
+        return [rank_slice(samples, part, count) for part in range(count)]
+
+    def joined(self, join: Callable[[Any], Any], samples: Any) -> Any:
+        """The batch that ``join`` makes of a sequence of samples or indices, or its ``Parts``."""
+        if self.most == 1 or arithmetic.is_first():
+            return join(samples)
+        spans = self.spans(len(samples))
+        return Parts([(join(samples[begin:end]), end - begin) for begin, end in spans])
+
+
+def parts_of(
+    batch: Any, samples: int, cutting: Cutting, own: Slice = lambda *_: None
+) -> Sequence[tuple[Any, int]]:
+    """The parts of a batch, each with the number of its samples. One that was made whole is cut now.
+
+    Args:
+        samples: in the batch; 0 for a stand-in, which has one part.
+        own: the adapter's ``slice_batch``.
 
     Raises:
         DistroMLError: nothing in it has that many rows.
     """
-    count = min(parts, samples // least)
-    if count <= 1:
+    if isinstance(batch, Parts):
+        return batch.parts if samples else [(batch.parts[0][0], 0)]
+    spans = cutting.spans(samples)
+    if len(spans) == 1:
         return [(batch, samples)]
-    spans = [rank_slice(samples, part, count) for part in range(count)]
-    cut = [(_rows(batch, samples, begin, end), end - begin) for begin, end in spans]
-    if cut[0][0] is batch:
-        raise DistroMLError(
-            f"hyperparameters.accumulate cuts a batch along the first dimension of its tensors, and this "
-            f"{type(batch).__name__} has none of {samples} rows."
-        )
-    return cut
+    if (first := own(batch, *spans[0])) is not None:
+        cut = [first, *(own(batch, *span) for span in spans[1:])]
+    else:
+        cut = [_rows(batch, samples, *span) for span in spans]
+    if cut[0] is batch:
+        raise _cannot_cut(f"this {type(batch).__name__} has none of {samples} rows")
+    return [(part, end - begin) for part, (begin, end) in zip(cut, spans, strict=True)]
+
+
+def check_rows(batch: Any, samples: int, before: Any) -> None:
+    """Refuse a batch that ``parts_of`` would cut wrongly, going by the batch ``before``.
+
+    A tensor with another number of rows is given to each part whole. That is right for a constant, and wrong for one that packs
+    the rows of all samples.
+    """
+    earlier = dict(_tensors(before, "batch"))
+    for name, tensor in _tensors(batch, "batch"):
+        if len(tensor) in (1, samples) or name not in earlier:
+            continue
+        if not torch.equal(torch.as_tensor(tensor), torch.as_tensor(earlier[name])):
+            raise _cannot_cut(f"{name} has {len(tensor)} rows in a batch of {samples} samples")
+
+
+def _tensors(value: Any, name: str) -> Iterator[tuple[str, Any]]:
+    """Without those in inner lists, which may each be of one sample."""
+    is_array = isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
+    if (is_array or isinstance(value, Tensor)) and value.ndim:
+        yield name, value
+    elif isinstance(value, Mapping):
+        for key, one in value.items():
+            yield from _tensors(one, f"{name}[{key!r}]")
+    elif isinstance(value, list | tuple) and name == "batch":
+        for place, one in enumerate(value):
+            yield from _tensors(one, f"{name}[{place}]")
+
+
+def _cannot_cut(why: str) -> DistroMLError:
+    return DistroMLError(
+        f"hyperparameters.accumulate cuts the batches of this loader along the first dimension of their tensors, and {why}. "
+        "Return a torch DataLoader, whose samples are cut before they are collated, or define slice_batch(self, batch, begin, "
+        "end) in the adapter."
+    )
 
 
 def _rows(value: Any, samples: int, begin: int, end: int, is_inside: bool = False) -> Any:
     """Slice rows ``begin`` to ``end`` from everything in ``value`` that has a row per sample; the
     rest is unchanged."""
-    if isinstance(value, Tensor):
-        return value[begin:end] if value.dim() and len(value) == samples else value
+    if isinstance(value, Tensor) or (isinstance(value, np.ndarray) and not arithmetic.is_first()):
+        return value[begin:end] if value.ndim and len(value) == samples else value
     if isinstance(value, Mapping):
         inner = {key: _rows(one, samples, begin, end, True) for key, one in value.items()}
         if all(inner[key] is value[key] for key in inner):

@@ -26,6 +26,7 @@ from distroml.runtime.training.batches.collated import Collate, difference, join
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks, schedule_of
 from distroml.runtime.training.batches.ledger import digest_ids
 from distroml.runtime.training.batches.pairs import Pair, stacked
+from distroml.runtime.training.batches.parts import Cutting
 from distroml.runtime.training.batches.sample_order import Indices
 from distroml.runtime.training.state.seeding import seed_all
 
@@ -76,6 +77,7 @@ class RegisteredBatches(BatchSource):
     Args:
         steps: of the run; None: ``epochs`` decide. Nothing is fetched for later ones.
         least_samples: what the model needs at a time (``batch_norm``).
+        parts: of each shard's batch, at most.
     """
 
     has_ids = True
@@ -90,7 +92,9 @@ class RegisteredBatches(BatchSource):
         epochs: int = 1,
         drop_last: bool = False,
         least_samples: int = 1,
+        parts: int = 1,
     ) -> None:
+        self._cutting = Cutting(parts, least_samples)
         self._data, self._seed = data, seed
         self._schedule = schedule = schedule_of(len(data), batch_size, drop_last, least_samples)
         self.batches_per_epoch: int = schedule.batches_per_epoch
@@ -124,7 +128,7 @@ class RegisteredBatches(BatchSource):
                 seed_all(self._seed, "samples", step, shard)
             parts.append(
                 LocalBatch(
-                    batch=data.joined(share.samples),
+                    batch=self._cutting.joined(data.joined, share.samples),
                     samples=0 if share.is_stand_in else len(share.samples),
                     batch_samples=last - first,
                     epoch=cursor.epoch,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -20,6 +21,7 @@ from distroml.runtime.training.batches.indexed import (
     Ranks,
     is_indexed,
 )
+from distroml.runtime.training.batches.parts import Cutting
 from distroml.runtime.training.state.own_generators import OwnGenerators
 from distroml.runtime.training.state.seeding import seed_all
 
@@ -44,6 +46,7 @@ class StreamedBatches(BatchSource):
         stream: the first one.
         again: makes another one, where ``stream`` is an iterator and can be read only once.
         least_samples: what the model needs at a time (``batch_norm``).
+        parts: of each shard's batch, at most.
     """
 
     batches_per_epoch = None
@@ -59,7 +62,9 @@ class StreamedBatches(BatchSource):
         *,
         drop_last: bool = False,
         least_samples: int = 1,
+        parts: int = 1,
     ) -> None:
+        self._cutting = Cutting(parts, least_samples)
         self.digest = f"stream/{type(stream).__module__}.{type(stream).__qualname__}"
         self._stream: Any = stream
         self._again, self._collate = again, collate
@@ -98,7 +103,7 @@ class StreamedBatches(BatchSource):
         samples = self._batch[begin:end] or self._batch[:STAND_IN_SAMPLES]
         seed_all(self._seed, "samples", step, shard)
         return LocalBatch(
-            batch=join(samples, self._collate),
+            batch=self._cutting.joined(partial(join, collate=self._collate), samples),
             samples=end - begin,
             batch_samples=len(self._batch),
             epoch=cursor.epoch,

@@ -10,6 +10,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.weighting.shares import Share
 
 _T = TypeVar("_T")
 
@@ -27,6 +28,14 @@ class ShardReport(Struct, frozen=True, array_like=True):
     stop: bool
     """Whether ``train_step`` asked for the end of the run."""
     data_wait_s: float = 0.0
+    counted: float | None = None
+    """What its loss is the mean over; None: its samples."""
+    part: Share = Share(0, 0.0)
+    """One of its parts."""
+
+    @property
+    def weight(self) -> float:
+        return self.samples if self.counted is None else self.counted
 
 
 class Requests(Struct, frozen=True, array_like=True):
@@ -58,14 +67,15 @@ def in_shard_order(by_rank: Iterable[Mapping[int, _T]]) -> list[_T]:
 
 
 def means_of(shards: Sequence[ShardReport]) -> dict[str, float]:
-    """Each metric's mean over the samples of the shards that have it."""
+    """Each metric's mean over the samples of the shards that have it; that of the loss over what they counted."""
     sums: dict[str, float] = {}
-    samples: dict[str, int] = {}
+    weights: dict[str, float] = {}
     for shard in shards:
         for name, mean in shard.means.items() if shard.samples else ():
-            sums[name] = sums.get(name, 0.0) + mean * shard.samples
-            samples[name] = samples.get(name, 0) + shard.samples
-    return {name: total / samples[name] for name, total in sums.items()}
+            weight = shard.weight if name == "loss" else shard.samples
+            sums[name] = sums.get(name, 0.0) + (mean * weight if weight else 0.0)
+            weights[name] = weights.get(name, 0) + weight
+    return {name: total / (weights[name] or 1) for name, total in sums.items()}
 
 
 def check_alike(shards: Sequence[ShardReport], step: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +25,7 @@ from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces.transfer import gather_values
 from distroml.runtime.training.step_start import numbers_of
+from distroml.runtime.training.weighting import shares
 
 
 @dataclass(frozen=True)
@@ -121,6 +122,7 @@ class Serving:
         nowhere = set(unused).intersection(*(one.unused for one in reports))
         used = frozenset(name for at, name in enumerate(names) if at not in nowhere)
         samples = sum(one.samples for one in shards)
+        _weigh(own, shards)
         self._servers.push(own.pushes, used, samples / own.assumed_samples)
         self._vote(own.step - 1)
         changed = self._servers.update(pushes[0].actions)
@@ -129,6 +131,17 @@ class Serving:
         statistics = in_shard_order(one.statistics for one in reports)
         calls_meeting = ends or requests.save_request > own.answered
         return Applied(shards, statistics, requests, calls_meeting, changed)
+
+
+def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
+    """Weight this rank's gradients by what their shards counted; so far they are weighted by samples."""
+    if not shares.add_up([one.part for one in shards], is_first_step=own.step == 1):
+        raise shares.refusal()
+    samples, counted = sum(one.samples for one in shards), sum(one.weight for one in shards)
+    for shard, push in own.pushes.items():
+        due, given = shards[shard].weight * samples, shards[shard].samples * counted
+        for gradient in push.gradients.values() if due != given else ():
+            gradient.mul_(due / given)
 
 
 def _actions_digest(push: Push) -> int:

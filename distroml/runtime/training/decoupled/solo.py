@@ -116,7 +116,9 @@ class SoloDist(Dist):
         self.options_digest = step.start.options_digest
         if not step.shards[0].samples:
             self._statistics.restore()
-        return super().end_step(state)
+        totals = super().end_step(state)
+        self.count_units.clear()  # the next step may be of another shard
+        return totals
 
     def _may_exchange(self, call: str) -> None:
         raise DistroMLError(

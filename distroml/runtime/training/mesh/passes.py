@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.batches.parts import parts_of
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device import moved
 from distroml.runtime.training.mesh import calls
@@ -34,9 +34,11 @@ from distroml.runtime.training.scaled_loss import unscaled
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step import seed_part
+from distroml.runtime.training.step import parts_in, seed_part
 from distroml.runtime.training.step_checks import check_loss
 from distroml.runtime.training.step_start import StepStart
+from distroml.runtime.training.weighting.shares import Share, share_of
+from distroml.runtime.training.weighting.units import Unit, first_unit
 
 
 @dataclass
@@ -58,7 +60,9 @@ class Report:
     random: list[Tensor] = field(default_factory=list)
     buffers: dict[str, Tensor] = field(default_factory=dict)
     loss: float = 0.0
-    metrics: dict[str, float] = field(default_factory=dict)
+    metrics: dict[str, Any] = field(default_factory=dict)
+    """What ``dist.backward`` is to be given beside the loss."""
+    share: Share = Share(0, 0.0)
 
 
 @dataclass
@@ -100,6 +104,8 @@ class Passes:
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
         self._shards = shards
+        self._unit = Unit(*dist.count_units[0]) if dist.count_units else None
+        """None: not known yet; parts are weighted by samples."""
         self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
 
     def check(self) -> None:
@@ -122,6 +128,24 @@ class Passes:
         Raises:
             CollectiveBroken: a rank is gone.
         """
+        reports = self._run(wants_outputs)
+        if self._unit is None and not arithmetic.is_first() and self._needs_unit(reports):
+            self._sums.close()
+            self._changed.clear()
+            reports = self._run(wants_outputs)
+        return reports
+
+    def _needs_unit(self, reports: Sequence[Report]) -> bool:
+        """Find the unit in a run's first step, and say whether any part has had another weight than it gives.
+
+        Only the last stages know the counts, and they cannot wait for each other within the timetable.
+        """
+        group, shares = self._dist.group, [one.share for one in reports]
+        self._unit = unit = first_unit(shares[0], group, self._dist.shards)
+        differs = any(unit.as_samples(one.counted) != one.samples for one in shares)
+        return bool(group.all_gather(torch.tensor([differs])).any())
+
+    def _run(self, wants_outputs: bool) -> list[Report]:
         awaited = self._deal(wants_outputs)
         try:
             for action, turn in self._split.timetable.items():
@@ -139,7 +163,7 @@ class Passes:
         return next(team for team in self._local.teams if shard in team.readers)
 
     def _parts(self, shard: LocalBatch) -> Sequence[tuple[Any, int]]:
-        return parts_of(shard.batch, shard.samples, self._accumulate, self._dist.least_samples)
+        return parts_in(shard, self._adapter, self._dist)
 
     def _deal(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
         """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
@@ -194,7 +218,9 @@ class Passes:
             self._buffers.copied(changed),
             calls.forwarding(self._state.model, forward),
         ):
-            self._train_step(one, micro_batch.batch, partial(self._on_loss, one, report))
+            self._train_step(
+                one, micro_batch.batch, partial(self._on_loss, one, report, micro_batch.batch)
+            )
         report.buffers = merged(report.buffers, changed)
         reader = team.readers[one.shard]
         if stage < self._split.last_stage:
@@ -245,15 +271,32 @@ class Passes:
         report.outputs = cloned(outputs) if wants_outputs else None
         return outputs
 
-    def _on_loss(self, one: _Pass, report: Report, /, loss: Tensor, **metrics: Any) -> None:
+    def _on_loss(
+        self,
+        one: _Pass,
+        report: Report,
+        batch: Any,
+        /,
+        loss: Tensor,
+        *,
+        count: Any = None,
+        **metrics: Any,
+    ) -> None:
         """``train_step`` calls ``dist.backward``."""
         if not one.is_called:
             raise calls.needs_one_pass("does not call the model itself")
         check_loss(loss)
+        declared = self._adapter.loss_count(batch) if count is None else count
+        report.share = share = share_of(loss, declared, one.samples, batch)
         report.loss, report.metrics = float(unscaled(loss)), as_metrics(metrics, "dist.backward")
+        if not arithmetic.is_first():
+            report.metrics = {**report.metrics, "count": share}
+        elif count is not None:
+            report.metrics |= as_metrics({"count": count}, "dist.backward")
         if self._state.loss_scale is not None:
             loss = loss.float() * self._state.loss_scale.scale
-        one.outputs = [loss * (one.samples / self._batch_samples)]
+        weight = one.samples if self._unit is None else self._unit.as_samples(share.counted)
+        one.outputs = [] if share.is_void else [loss * (weight / self._batch_samples)]
         raise calls.StageDone
 
     # --- backward ----------------------------------------------------------------------------------------------

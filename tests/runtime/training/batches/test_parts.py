@@ -3,11 +3,18 @@ from __future__ import annotations
 from collections import UserDict, namedtuple
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.batches.parts import parts_of
+from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
+from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in_parts
+from distroml.runtime.training.batches.parts import Cutting, check_rows, parts_of
+from distroml.runtime.training.batches.streamed import StreamedBatches
+from distroml.runtime.training.decoupled.solo import Alone
+from distroml.runtime.training.group.logical_shards import LogicalShards
 
 Pair = namedtuple("Pair", "inputs targets")
 ROWS = torch.arange(10).view(5, 2)
@@ -36,7 +43,7 @@ def lengths(value: Any) -> set[int]:
 
 @pytest.mark.parametrize("name", BATCHES)
 def test_all_that_has_a_row_for_each_sample_is_cut(name: str) -> None:
-    parts = parts_of(BATCHES[name], 5, 3)
+    parts = parts_of(BATCHES[name], 5, Cutting(3))
     assert [samples for _, samples in parts] == [2, 2, 1]
     for part, samples in parts:
         assert type(part) is type(BATCHES[name])
@@ -44,13 +51,71 @@ def test_all_that_has_a_row_for_each_sample_is_cut(name: str) -> None:
 
 
 def test_no_part_has_fewer_samples_than_the_model_needs() -> None:
-    assert [samples for _, samples in parts_of(ROWS, 5, 4, least=2)] == [3, 2]
-    assert [samples for _, samples in parts_of(ROWS[:1], 1, 4)] == [1]
-    ((stand_in, samples),) = parts_of(ROWS, 0, 4)
+    assert [samples for _, samples in parts_of(ROWS, 5, Cutting(4, 2))] == [3, 2]
+    assert [samples for _, samples in parts_of(ROWS[:1], 1, Cutting(4))] == [1]
+    ((stand_in, samples),) = parts_of(ROWS, 0, Cutting(4))
     assert stand_in is ROWS
     assert samples == 0
 
 
 def test_a_batch_without_rows_is_refused() -> None:
     with pytest.raises(DistroMLError, match="has none of 5 rows"):
-        parts_of({"graph": torch.ones(7)}, 5, 2)
+        parts_of({"graph": torch.ones(7)}, 5, Cutting(2))
+
+
+ALONE = Alone(LogicalShards(1, 0, 1))
+PICTURES = [torch.full((rows,), number) for number, rows in enumerate([2, 0, 1, 1])]
+
+
+def packed(samples):
+    """As many rows as there are samples, by chance."""
+    return {"rows": torch.tensor([len(one) for one in samples]), "patches": torch.cat(samples)}
+
+
+def loaded(workers=0):
+    loader = DataLoader(PICTURES, 4, collate_fn=packed, num_workers=workers)
+    source = LoadedBatches(lambda _: collating_in_parts(loader, Cutting(2)), 0, ALONE)
+    assert loader.collate_fn is packed
+    return source
+
+
+SOURCES = {
+    "indexed": lambda: IndexedBatches(as_dataset(PICTURES, packed), 4, 0, parts=4),
+    "stream": lambda: StreamedBatches(PICTURES, list, packed, 4, 0, parts=2),
+    "loader": loaded,
+    "loader with a worker": lambda: loaded(workers=1),
+}
+
+
+@pytest.mark.parametrize("name", SOURCES)
+def test_samples_are_cut_before_they_are_collated(name):
+    (shard,) = SOURCES[name]().at(0, ALONE)
+    parts = parts_of(shard.batch, shard.samples, Cutting(4))
+    assert len(parts) > 1
+    assert sum(samples for _, samples in parts) == shard.samples == 4
+    for part, samples in parts:
+        assert (len(part["rows"]), part["rows"].sum()) == (samples, len(part["patches"]))
+
+
+def test_a_job_of_the_first_arithmetic_collates_first(first_arithmetic):
+    (shard,) = SOURCES["indexed"]().at(0, ALONE)
+    assert len(shard.batch["rows"]) == 4
+
+
+def test_a_loader_of_whole_batches_may_have_constants_but_not_packed_rows():
+    first = {"rows": ROWS, "scale": np.ones(3), "patches": torch.ones(7)}
+    check_rows(first, 5, None)
+    check_rows(first | {"rows": ROWS + 1}, 5, first)
+    source = LoadedBatches(
+        lambda _: [first, first | {"patches": torch.zeros(7)}], 0, ALONE, checks_rows=True
+    )
+    source.at(0, ALONE)
+    with pytest.raises(
+        DistroMLError, match=r"accumulate.*batch\['patches'\] has 7 rows.*slice_batch"
+    ):
+        source.at(1, ALONE)
+
+
+def test_the_adapter_may_cut_them_itself():
+    parts = parts_of("abcde", 5, Cutting(2), lambda batch, begin, end: batch[begin:end])
+    assert parts == [("abc", 3), ("de", 2)]

@@ -1,0 +1,190 @@
+"""The terms that a loss adds up, and what each of them is a mean over, read from its autograd graph.
+
+A mean is a sum divided by a count, and the graph keeps the count for the backward pass. So it is known for the user's own losses
+too, such as those that models of Hugging Face return.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import NamedTuple
+
+from torch import Tensor
+from torch.autograd.graph import Node
+
+from distroml.runtime.training.torch_compat import saved_by
+
+MAX_DEPTH = 4
+"""How many operations before a mean are searched for an earlier one over the samples."""
+_MEAN_REDUCTION = 1
+_OF_SCALARS = {
+    "Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "NanToNum",
+}  # fmt: skip
+"""Operations between the terms and the loss that change no term's count."""
+_OF_PENALTIES = _OF_SCALARS | {
+    "Pow", "Abs", "Sqrt", "Sum", "Mean", "Norm", "LinalgVectorNorm", "Stack", "Cat", "AccumulateGrad",
+}  # fmt: skip
+_CROSS_ENTROPIES = {"NllLoss", "NllLoss2D"}
+_ELEMENTWISE_LOSSES = {
+    "MseLoss", "SmoothL1Loss", "HuberLoss", "BinaryCrossEntropy", "BinaryCrossEntropyWithLogits", "SoftMarginLoss",
+}  # fmt: skip
+
+
+class Kind(IntEnum):
+    """How a term was reduced to one number."""
+
+    TARGETS = 0
+    """Torch's cross-entropy: a mean over the targets that are not ignored, by the weights of their classes."""
+    DIVIDED = 1
+    """A sum that the user's code divided."""
+    MEAN = 2
+    """A mean over the elements of a tensor."""
+    SUM = 3
+    UNKNOWN = 4
+
+
+class Term(NamedTuple):
+    kind: Kind
+    counted: float = 1.0
+    is_of_samples: bool = True
+    """False: the samples were reduced earlier, so ``counted`` is of something else, such as features or tasks."""
+    factor: float = 1.0
+    """By which the user's code has multiplied it."""
+
+
+class _Scaling(NamedTuple):
+    """What lies between a term and the loss."""
+
+    factor: float = 1.0
+    divisor: float | None = None
+
+    def by(self, operation: str, operand: float) -> _Scaling:
+        if operation == "Mul":
+            return _Scaling(self.factor * operand, self.divisor)
+        return _Scaling(self.factor, operand * (1.0 if self.divisor is None else self.divisor))
+
+
+def terms_of(loss: Tensor, samples: int) -> list[Term] | None:
+    """The terms that depend on the batch; None if all of the loss is multiplied by zero, or is a constant."""
+    found = list(_walk(loss.grad_fn, samples)) if loss.grad_fn else []
+    return [term for term in found if term is not None] if found else None
+
+
+def _walk(root: Node, samples: int) -> Iterator[Term | None]:
+    """None stands for a penalty on the parameters, which is the same for each part however that is weighted."""
+    waiting = [(root, _Scaling())]
+    seen = set()
+    while waiting:
+        node, scaling = waiting.pop()
+        if node in seen:
+            continue
+        seen.add(node)
+        name, inputs = _name(node), _inputs(node)
+        operand = _scalar_operand(node) if name in ("Mul", "Div") else None
+        if name == "Mul" and operand == 0:
+            continue
+        if name == "Div" and operand == samples and _addends(inputs[0]) == samples:
+            yield Term(Kind.MEAN, samples)  # of a loop over the samples
+        elif operand is not None:
+            waiting.append((inputs[0], scaling.by(name, abs(operand))))
+        elif name in _OF_SCALARS:
+            waiting += [(one, scaling) for one in reversed(inputs)]
+        elif (scalars := _scalars_in(node)) is None:
+            yield None if _is_penalty(node) else _term(node, scaling)
+        elif name == "Mean" and len(scalars) == samples and _name(inputs[0]) == "Stack":
+            yield Term(Kind.MEAN, samples)
+        else:
+            waiting += [(one, scaling) for one in reversed(scalars)]
+
+
+def _term(node: Node, scaling: _Scaling) -> Term:
+    name, (factor, divisor) = _name(node), scaling
+    is_loss = name in _CROSS_ENTROPIES or name in _ELEMENTWISE_LOSSES
+    is_of_samples = is_loss or not _follows_reduction(node)
+    if name in ("Sum", "Dot") or (is_loss and saved_by(node, "reduction") != _MEAN_REDUCTION):
+        if divisor is not None:
+            return Term(Kind.DIVIDED, divisor, is_of_samples, factor)
+        return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor, is_of_samples)
+    factor /= divisor or 1.0
+    if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
+        return Term(Kind.TARGETS, float(targets), factor=factor)
+    if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
+        return Term(Kind.MEAN, count, is_of_samples, factor)
+    return Term(Kind.UNKNOWN, is_of_samples=False)
+
+
+def _name(node: Node) -> str:
+    return node.name().rpartition("::")[2].partition("Backward")[0]
+
+
+def _inputs(node: Node) -> list[Node]:
+    return [one for one, _ in node.next_functions if one is not None]
+
+
+def _scalar_operand(node: Node) -> float | None:
+    """The number without gradient by which a product or quotient scales its other operand."""
+    first, *rest = (one for one, _ in node.next_functions)
+    if first is not None and any(rest):
+        return None
+    if first is None and _name(node) == "Div":
+        return None
+    operand = saved_by(node, "other" if first is not None else "self")
+    if operand is None or (isinstance(operand, Tensor) and operand.numel() != 1):
+        return None
+    return float(operand)
+
+
+def _elements(node: Node) -> int | None:
+    """Of the tensor that ``node`` reduces."""
+    if (sizes := saved_by(node, "self_sym_sizes")) is None:
+        tensor = saved_by(node, "self")
+        return None if tensor is None else int(tensor.numel())
+    return int(math.prod(sizes))
+
+
+def _scalars_in(node: Node) -> list[Node] | None:
+    """The losses of which ``node`` is the mean or sum; None if it is no such thing."""
+    if _name(node) not in ("Mean", "Sum"):
+        return None
+    (reduced,) = _inputs(node)
+    if saved_by(node, "self_sym_sizes") == ():
+        return [reduced]
+    is_stack = _name(reduced) == "Stack" and len(reduced.next_functions) == _elements(node)
+    return _inputs(reduced) if is_stack else None
+
+
+def _addends(node: Node) -> int:
+    """How many losses Python's ``sum`` has added up to give ``node``; 0 if it is no sum."""
+    count = 0
+    while _name(node) == "Add" and len(inputs := _inputs(node)) == 2:
+        count, node = count + 1, inputs[0]
+    return count + (count > 0 or _name(node) == "Add")
+
+
+def _follows_reduction(node: Node) -> bool:
+    """Whether what ``node`` reduces was itself reduced along its first dimension, which may be that of the samples."""
+    level = _inputs(node)
+    for _ in range(MAX_DEPTH):
+        for one in level:
+            if _name(one) in ("Mean", "Sum") and 0 in (saved_by(one, "dim") or (0,)):
+                return True
+        # What goes into a loss of torch's is the model's output.
+        level = [before for one in level if "Loss" not in _name(one) for before in _inputs(one)]
+    return False
+
+
+def _is_penalty(node: Node) -> bool:
+    """Whether it is made of parameters alone."""
+    waiting, seen = [node], {node}
+    while waiting:
+        one = waiting.pop()
+        inputs = _inputs(one)
+        # An operand without gradient may be of the batch, but Python's sum begins with a zero.
+        has_operand = len(inputs) < len(one.next_functions) and _name(one) != "Add"
+        if _name(one) not in _OF_PENALTIES or has_operand:
+            return False
+        waiting += set(inputs) - seen
+        seen.update(inputs)
+    return True
