@@ -182,6 +182,9 @@ FIELDS: Final[dict[str, int]] = {
     "JobSpec.continues": 8,
     "Job.awaits": 8,
     "Job.arithmetic": 9,
+    "Result.platforms": 9,
+    "Result.not_finite_step": 9,
+    "Checkpoint.finite": 9,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

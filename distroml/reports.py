@@ -8,13 +8,14 @@ each agent has spoken once. Nothing here enters the log.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from enum import StrEnum
 
 from msgspec import Struct
 
 from distroml import levels
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
-from distroml.model import FailureKind
+from distroml.model import FailureKind, PlatformUse
 
 
 class WorkerPhase(StrEnum):
@@ -55,6 +56,8 @@ class ShardFact(Struct, frozen=True, gc=False, kw_only=True):
     (``checkpoint.shard_file``)."""
     save_request: int = 0
     """The newest request for a checkpoint that the ranks had agreed on by then."""
+    finite: bool | None = None
+    """This share's part in ``Checkpoint.finite``."""
 
 
 class WorkerFailure(Struct, frozen=True, gc=False, kw_only=True):
@@ -138,6 +141,9 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     """The final checkpoint that it contributed to, None where checkpoints are off."""
     alone: bool = False
     """Its script is known not to have met the other ranks."""
+    platforms: tuple[PlatformUse, ...] = ()
+    not_finite_step: int | None = None
+    """As in ``Result``, like the platforms."""
 
 
 class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
@@ -235,6 +241,8 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """For how long it, or a process of its own, has been waiting for a registered dataset."""
     data_problem: str = ""
     """Why the store of that is away; empty if it is only slow."""
+    not_finite_step: int | None = None
+    """The first step of its run whose loss was NaN or infinite."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """The record of what it saved in ``generation``, to keep after it leaves that by a planned
@@ -248,6 +256,11 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
             shards=self.shards,
             abandoned=self.abandoned,
         )
+
+
+def first_not_finite(ranks: Iterable[WorkerFact | WorkerOutcome]) -> int | None:
+    """The first step whose loss was not finite, as far as one of them knows."""
+    return min((one.not_finite_step for one in ranks if one.not_finite_step), default=None)
 
 
 ALL_NODES = "*"

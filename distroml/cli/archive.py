@@ -86,7 +86,9 @@ def incidents(run_id: RunId, /, *, ctx: Ctx) -> int:
     return _answer(
         ctx,
         lambda client: client.archived_incidents(run_id),
-        lambda page: print_incidents(page["incidents"]),
+        lambda page: print_incidents(
+            page["incidents"], ctx.run(lambda client: client.archived_run(run_id))
+        ),
     )
 
 

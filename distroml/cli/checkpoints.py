@@ -68,7 +68,7 @@ def show_checkpoints(page: Json) -> None:
             (
                 *(row.get(name) for name in ("step", "epoch", "generation", "shards")),
                 size(row.get("size_bytes")),
-                row.get("status"),
+                _status(row),
                 _metric(row),
                 local_time(row.get("committed_at")),
                 row.get("directory"),
@@ -95,7 +95,7 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
     for name, value in (
         ("job", found["job_id"]),
         ("step", found["step"]),
-        ("status", f"{found['status']} {found['reason']}".strip()),
+        ("status", f"{_status(found)} {found['reason']}".strip()),
         ("store", f"{found['store']} {found['directory']}"),
         ("manifest", f"{found['manifest']} {found['manifest_sha256']}"),
         ("size", size(found["size_bytes"])),
@@ -359,6 +359,10 @@ def _with_step(
         return await action(client, job_id, max(steps))
 
     return work
+
+
+def _status(row: Json) -> str:
+    return f"{row.get('status')}{', not finite' if row.get('finite') is False else ''}"
 
 
 def _metric(row: Json) -> str:

@@ -23,10 +23,11 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
         stacks: show only the stacks of the incident with this number.
     """
 
-    async def work(client: AsyncClient) -> Json:
-        return await client.incidents((await find_job(client, job_id))["job_id"])
+    async def work(client: AsyncClient) -> tuple[Json, Json]:
+        job = await find_job(client, job_id)
+        return job, await client.incidents(job["job_id"])
 
-    page = ctx.run(work)
+    job, page = ctx.run(work)
     hangs = {
         row["number"]: taken
         for row in page["incidents"]
@@ -40,7 +41,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
     elif stacks is not None:
         _print_hang(stacks, hangs[stacks])
     else:
-        print_incidents(page["incidents"])
+        print_incidents(page["incidents"], job)
         _print_first_error(page["incidents"])
         if hangs:
             say()
@@ -48,8 +49,9 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
     return 0
 
 
-def print_incidents(rows: Iterable[Json]) -> None:
-    """The table of incidents; a recovery that is not over shows ``-``."""
+def print_incidents(rows: Iterable[Json], job: Json | None = None) -> None:
+    """The table of a job's incidents; a recovery that is not over shows ``-``."""
+    trouble = _not_finite_text(job or {})
     print_table(
         COLUMNS,
         (
@@ -63,9 +65,21 @@ def print_incidents(rows: Iterable[Json]) -> None:
             )
             for row in rows
         ),
-        empty="Nothing failed.",
+        empty="No worker or node was lost." if trouble else "Nothing failed.",
         right=("#", *_NUMBERS),
     )
+    if trouble:
+        say(trouble)
+
+
+def _not_finite_text(job: Json) -> str:
+    """What is wrong with a job's numbers; empty if nothing is known to be."""
+    if step := job.get("not_finite_step"):
+        return f"The loss was first not finite at step {step}."
+    if job.get("checkpoints", {}).get("newest_finite") is False:
+        return f"The checkpoint of step {job['checkpoints']['newest_step']} is not finite."
+    loss = job.get("not_finite", {}).get("loss")
+    return f"The newest loss is {loss}." if loss else ""
 
 
 def _print_hang(number: int, taken: Json) -> None:

@@ -19,7 +19,7 @@ from distroml.cli.tracking import show_trackers, wait_for_trackers
 from distroml.client import AsyncClient, Json
 from distroml.client.answers import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.client.sizes import size
-from distroml.model import STOPPED
+from distroml.model import STOPPED, Platform
 from distroml.projects import DEFAULT_PROJECT
 
 MAX_LISTED = 10_000
@@ -101,6 +101,8 @@ def show_job(found: Json) -> None:
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
     say(f"{'step':<12} {steps(found)}")
+    if (step := found.get("not_finite_step")) and not found.get("result"):
+        say(f"{'warning':<12} the loss was first not finite at step {step}")
     layout = found.get("layout") or {}
     for name, value in (*_program(found), *_strategy(layout)):
         say(f"{name:<12} {value}")
@@ -164,8 +166,15 @@ def _result(job: Json) -> Iterator[tuple[str, object]]:
         if name == "metrics":
             shown = figures(result, ".6g").items()
             yield name, ", ".join(f"{metric}={number}" for metric, number in shown)
+        elif name == "platforms":
+            yield from (("platform", _platform(one)) for one in value)
         elif name != NOT_FINITE:
             yield name, value
+
+
+def _platform(one: Json) -> str:
+    platform = Platform(**{name: one[name] for name in Platform.__struct_fields__})
+    return f"{platform}, steps {one['first_step']} to {one['last_step']}"
 
 
 def cancel(job_id: JobReference, /, *, ctx: Ctx) -> int:

@@ -2,7 +2,7 @@
 
 Used by the handlers, which make the final check, and by ``runtime.coordinator.retention``, which
 decides. A checkpoint is indispensable if a restart of the run, the files of another checkpoint, or
-a job that starts from it depends on it.
+a job that starts from it depends on it, or if all later ones are not finite.
 """
 
 from __future__ import annotations
@@ -37,6 +37,9 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
     newest = job.newest_checkpoint()
     if newest is not None:
         found[newest.step] = "it is the newest one of a run that goes on"
+    finite = job.newest_finite_checkpoint()
+    if finite is not None and finite is not newest:
+        found[finite.step] = "it is the last finite one of a run that goes on"
     return found
 
 

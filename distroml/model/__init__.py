@@ -20,6 +20,7 @@ from distroml.model.jobs import (
     Result,
 )
 from distroml.model.nodes import GONE, Node, NodeStatus
+from distroml.model.platforms import Platform, PlatformUse
 from distroml.model.saved import (
     Basis,
     Checkpoint,
@@ -77,6 +78,8 @@ __all__ = [
     "Node",
     "NodeStatus",
     "Pattern",
+    "Platform",
+    "PlatformUse",
     "Preemption",
     "Release",
     "Result",

@@ -8,6 +8,7 @@ from distroml.datasets import PinnedDataset
 from distroml.labels import Labels
 from distroml.model.generations import Generation
 from distroml.model.incidents import Culprit, Incident
+from distroml.model.platforms import PlatformUse
 from distroml.model.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
 from distroml.model.timesheets import Timesheet
@@ -36,6 +37,10 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     metrics: dict[str, float]
     checkpoint_step: int | None = None
     duration_s: float = 0.0
+    platforms: tuple[PlatformUse, ...] = ()
+    """What its steps were computed with."""
+    not_finite_step: int | None = None
+    """The first step whose loss was NaN or infinite."""
 
 
 class Preemption(Struct, frozen=True, gc=False, kw_only=True):
@@ -250,6 +255,11 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """The newest committed checkpoint not known to be corrupt."""
         good = [c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED]
         return max(good, key=lambda c: c.step, default=None)
+
+    def newest_finite_checkpoint(self) -> Checkpoint | None:
+        """The newest committed checkpoint not known to be corrupt, or to have NaN or infinity."""
+        good = (c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED)
+        return max((c for c in good if c.finite is not False), key=lambda c: c.step, default=None)
 
     def passed_by(self, generation: int) -> int:
         """The step below which ``generation`` can no longer commit; -1 if there is none.

@@ -38,6 +38,8 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """Its value of the spec's ``checkpointing.best_metric``, where that was reported by then."""
     save_request: int = 0
     """The newest request for a checkpoint (``Job.save_request``) that its ranks had agreed on by then."""
+    finite: bool | None = None
+    """Whether its weights, its optimizers' state and the loss of its step are finite; None: not known."""
 
 
 class Basis(StrEnum):

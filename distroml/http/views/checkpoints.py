@@ -46,6 +46,10 @@ class CheckpointView(Struct, frozen=True, kw_only=True):
     save_request: Annotated[
         int, Meta(description="the newest request for a checkpoint that this one answers")
     ] = 0
+    finite: Annotated[
+        bool | None,
+        Meta(description="false: NaN or infinity in weights, optimizer or loss; null: not known"),
+    ] = None
 
 
 class CheckpointList(Struct, frozen=True, kw_only=True):
@@ -191,6 +195,7 @@ def checkpoint_view(one: Checkpoint, diverged: Mapping[int, str]) -> CheckpointV
         metric=one.metric,
         metric_not_finite=diverged.get(one.step),
         save_request=one.save_request,
+        finite=one.finite,
     )
 
 

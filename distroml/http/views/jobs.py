@@ -9,11 +9,11 @@ UTC with milliseconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Annotated, TypedDict
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from distroml import levels, tracking
 from distroml.http.services import ObservedNode
@@ -22,10 +22,13 @@ from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
 from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus
-from distroml.reports import Standby, StepTiming, WorkerFact
+from distroml.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 
+NotFiniteStep = Annotated[
+    int | None, Meta(description="the first step of an adapter whose loss was NaN or infinite")
+]
 Timestamp = Annotated[
     str, Meta(description="RFC 3339, UTC, milliseconds", examples=["2026-01-31T12:00:00.250Z"])
 ]
@@ -106,6 +109,20 @@ class CheckpointSummary(Struct, frozen=True, kw_only=True):
 
     count: int
     newest_step: int | None
+    newest_finite: Annotated[bool | None, Meta(description="its finite; null: not known")] = None
+
+
+class PlatformView(Struct, frozen=True, kw_only=True):
+    """What some ranks of a run computed with."""
+
+    processor: str
+    instructions: Annotated[str, Meta(description="the vector instructions that torch used")]
+    gpu: Annotated[str, Meta(description="empty without one")]
+    torch: str
+    threads: int
+    rounding: Annotated[str, Meta(description="equal for platforms that round alike")]
+    first_step: Annotated[int, Meta(description="the first in which it took part")]
+    last_step: int
 
 
 class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -129,6 +146,10 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     not_finite: NotFinite = {}
     checkpoint_step: int | None
     duration_s: float
+    platforms: Annotated[
+        list[PlatformView], Meta(description="what its bits depend on; absent of a script")
+    ] = []
+    not_finite_step: NotFiniteStep = None
 
 
 class TrackerView(Struct, frozen=True, kw_only=True):
@@ -183,6 +204,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     incidents: Annotated[int, Meta(description="number of failures so far")]
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
+    not_finite_step: NotFiniteStep = None
     result: ResultView | None
     trackers: dict[str, TrackerView] = {}
     trace_id: Annotated[
@@ -197,6 +219,12 @@ class JobView(Struct, frozen=True, kw_only=True):
     has_files: Annotated[
         bool, Meta(description="whether the cluster has stored a script's files as this job's own")
     ] = False
+    arithmetic: Annotated[
+        int | None,
+        Meta(
+            description="version of how an adapter's steps are computed; null until it has begun, and of a script"
+        ),
+    ] = None
     spec: JobSpec
 
 
@@ -210,6 +238,7 @@ class Progress(TypedDict):
     workers: list[WorkerView]
     metrics: Metrics
     not_finite: dict[str, str]
+    not_finite_step: int | None
 
 
 class JobList(Struct, frozen=True):
@@ -276,7 +305,9 @@ def job_view(
         pause_requested=job.pause_requested and not job.terminal,
         current_generation=_generation_view(job.generation),
         checkpoints=CheckpointSummary(
-            count=len(job.checkpoints), newest_step=saved.step if saved else None
+            count=len(job.checkpoints),
+            newest_step=saved.step if saved else None,
+            newest_finite=saved.finite if saved else None,
         ),
         incidents=job.failures,
         result=_result_view(job),
@@ -285,6 +316,7 @@ def job_view(
         layout=layout_view(job),
         datasets=pin_views(job),
         has_files=job.folder is not None,
+        arithmetic=None if job.started_at is None or job.spec.script else job.arithmetic,
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
     )
@@ -306,7 +338,14 @@ def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) 
         "workers": _workers(job, facts),
         "metrics": metrics,
         "not_finite": not_finite(metrics),
+        "not_finite_step": _not_finite_step(job, mine),
     }
+
+
+def _not_finite_step(job: Job, mine: Iterable[WorkerFact]) -> int | None:
+    if job.terminal:
+        return job.result.not_finite_step if job.result else None
+    return first_not_finite(mine)
 
 
 def with_result(job: Job, metrics: Mapping[str, float]) -> dict[str, float]:
@@ -394,6 +433,15 @@ def _result_view(job: Job) -> ResultView | None:
         not_finite=not_finite(one.metrics),
         checkpoint_step=one.checkpoint_step,
         duration_s=one.duration_s,
+        platforms=[
+            PlatformView(
+                **structs.asdict(use.platform),
+                first_step=use.first_step,
+                last_step=use.last_step or one.step,
+            )
+            for use in one.platforms
+        ],
+        not_finite_step=one.not_finite_step,
     )
 
 

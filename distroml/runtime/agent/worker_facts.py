@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from distroml.model import FailureKind
+from distroml.model.platforms import MAX_PLATFORMS
 from distroml.reports import Former, Marks, WorkerFact, WorkerFailure, WorkerOutcome, WorkerPhase
 from distroml.runtime.agent.key_exchange import generation_of
 from distroml.runtime.control import messages as control
@@ -51,6 +52,7 @@ def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
         waiting_s=0.0,
         data_waiting_s=0.0,
         data_problem="",
+        not_finite_step=None,  # a recovery may go back to before it
     )
 
 
@@ -76,6 +78,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         program_pid=message.program_pid,
         signs_of_life=message.signs_of_life,
         standby=message.standby,
+        not_finite_step=message.not_finite_step or fact.not_finite_step,
         gpu=fact.gpu or message.gpu[:MAX_GPU_CHARS],  # once: each value is a series in /metrics
         step_at=host_time() if stepped else fact.step_at,
     )
@@ -143,4 +146,8 @@ def bounded(outcome: WorkerOutcome) -> WorkerOutcome:
         for name in sorted(outcome.metrics)[:MAX_METRIC_NAMES]
     }
     why = outcome.ended_early[:MAX_REASON_CHARS]
-    return msgspec.structs.replace(outcome, metrics=metrics, ended_early=why)
+    platforms = tuple(
+        msgspec.structs.replace(use, platform=use.platform.bounded())
+        for use in outcome.platforms[:MAX_PLATFORMS]
+    )
+    return msgspec.structs.replace(outcome, metrics=metrics, ended_early=why, platforms=platforms)

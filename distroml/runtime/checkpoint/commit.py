@@ -89,11 +89,13 @@ def write_manifest(
             f"bytes, the limit is {MAX_MANIFEST_BYTES}; cut the model into fewer pieces."
         )
     file = _put(store, directory, generation, data, scattered=scattered)
+    finite = {shard.finite for shard in shards}
     return msgspec.structs.replace(
         record_of(manifest, directory, file, data, metric=best_metric),
         committed_at=committed_at,
         store=store_name,
         save_request=max(shard.save_request for shard in shards),
+        finite=False if False in finite else None if None in finite else True,
     )
 
 

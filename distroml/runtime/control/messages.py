@@ -186,6 +186,8 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     data_waiting_s: float = 0.0
     """For how long it has been waiting for a registered dataset."""
     data_problem: str = ""
+    not_finite_step: int | None = None
+    """The first step of the run whose loss was NaN or infinite."""
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):

@@ -26,6 +26,7 @@ class Position(NamedTuple):
     standby: Standby | None = None
     gpu: str = ""
     """UUID of the GPU that it has claimed."""
+    not_finite_step: int | None = None
 
 
 def frames_of(message: FromWorker) -> bytes:
@@ -66,6 +67,7 @@ def progress_of(
         evaluating=position.evaluating,
         program_pid=position.program_pid,
         signs_of_life=position.signs_of_life,
+        not_finite_step=position.not_finite_step,
         standby=position.standby,
         gpu=position.gpu,
         data_waiting_s=round(data_wait[0], 3),

@@ -9,11 +9,12 @@ from collections.abc import Mapping
 
 from distroml.commands import FinishRun
 from distroml.model import Cause, CheckpointStatus, FailureKind, Job, JobStatus, Result
-from distroml.reports import WorkerOutcome
+from distroml.reports import WorkerOutcome, first_not_finite
 from distroml.runtime.coordinator.checkpoint_progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.evidence import MAX_REASON_BYTES, Blame, clip, ranks_text
 from distroml.runtime.coordinator.facts import lasted_s, sighting_of
+from distroml.runtime.coordinator.numerics import remarks_on
 from distroml.runtime.coordinator.scripts import completed_text, tell_restart
 
 SCRIPT_KEEPS = "what its script had saved is kept"
@@ -44,7 +45,7 @@ def finish(
     because: Blame | None = None,
 ) -> Decision:
     """End the run. If ``because`` names a failure, an incident is recorded."""
-    reason = clip(reason, MAX_REASON_BYTES)
+    reason = clip(reason, MAX_REASON_BYTES) + remarks_on(run, result)
     command = FinishRun(
         job_id=run.job.job_id,
         generation=run.job.generation_number,
@@ -86,6 +87,8 @@ def conclude(
         metrics=first.metrics,
         checkpoint_step=_newest_step(run.job),
         duration_s=round(lasted_s(run.job, turn.facts, turn.now), 3),
+        platforms=first.platforms,
+        not_finite_step=first_not_finite(outcomes.values()),
     )
     if any(one.stopped and not one.ended_early for one in outcomes.values()):
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))

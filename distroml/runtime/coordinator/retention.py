@@ -17,7 +17,7 @@ from distroml.spec import Checkpointing
 def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[int]:
     """Steps of the checkpoints that the policy keeps: the newest, the periodic ones, and the best.
 
-    The newer one wins a tie; one without the metric is never among the best. A corrupt one is kept
+    The newer one wins a tie; one without the metric, or that is not finite, is never among the best. A corrupt one is kept
     for as long as it would be among the newest: people may want to look at it, and it takes
     nobody's place.
 
@@ -29,7 +29,8 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
     every = policy.keep_every_n_steps
     multiples = {one.step for one in whole if every and one.step % every == 0}
     sign = 1 if policy.best_is == "max" else -1
-    measured = [(sign * one.metric, one.step) for one in whole if one.metric is not None]
+    finite = (one for one in whole if one.finite is not False)
+    measured = [(sign * one.metric, one.step) for one in finite if one.metric is not None]
     best = {step for _, step in sorted(measured, reverse=True)[: policy.keep_best]}
     oldest = min(newest, default=0)
     broken = {

@@ -6,6 +6,7 @@ reports metrics: they are already means over the global batch.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -22,10 +23,12 @@ from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, R
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn, take_stop
+from distroml.runtime.training.finiteness import scales_loss
 from distroml.runtime.training.group.device import gpu_uuid
 from distroml.runtime.training.learning_rate import lr_metric
 from distroml.runtime.training.measuring import measuring
 from distroml.runtime.training.metrics import as_metrics, first_of
+from distroml.runtime.training.replicas import ALIGN_EVERY_N_STEPS, Replicas
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.precision import computing_in
@@ -37,7 +40,7 @@ from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.strategies.strategy import Strategy
 from distroml.runtime.training.timing import StepClock
 from distroml.runtime.training.traffic_meter import TrafficMeter
-from distroml.runtime.training.verdicts import judge, warn_without_best_metric
+from distroml.runtime.training.verdicts import judge, warn_of_loss, warn_without_best_metric
 from distroml.runtime.training.verdicts import said_in as said_in
 
 
@@ -68,6 +71,7 @@ class Training:
     on_first_step: Callable[[], None] = lambda: None
     clock: StepClock = field(default_factory=StepClock)
     data_waits: WaitMeter = field(default_factory=WaitMeter)
+    replicas: Replicas = field(default_factory=Replicas)
     _withdrew: str = ""
     """Why the run was over before the last step that was tried. Another rank may have left that
     step without knowing, so this is not part of the run's state; the request is, and ranks work it
@@ -101,6 +105,7 @@ class Training:
         """Train until the run ends and return 0, or return the flags that stopped it earlier."""
         if scheduling.calls_step(self.adapter, self.state.scheduler):
             self.run.course.schedules_itself = True
+        self._begin()
         self._catch_up()
         flags = self.wishes
         while not flags and not self._is_over:
@@ -109,8 +114,13 @@ class Training:
         return 0 if self._is_over else flags
 
     def save_last(self) -> int | None:
-        """Save the final checkpoint and return its step; None if checkpoints are off or it was
+        """Bring the ranks to one final state, save it and return its step; None if checkpoints are off or it was
         abandoned."""
+        if self.replicas.differ_at_the_end:
+            self.replicas.align(self.strategy, self.run)
+        losses = self.run.course.losses
+        if self.dist.rank == 0 and losses.at_the_end != losses.first_step:
+            warn_of_loss(losses.at_the_end)
         if self.checkpointer is None:
             return None
         self.strategy.before_saving(self.state)
@@ -133,6 +143,7 @@ class Training:
             self._meter.added_to(self.clock.timing()),
             evaluating,
             gpu=gpu_uuid(self.dist.device),
+            not_finite_step=self.run.course.losses.first_step,
         )
 
     # --- one step ----------------------------------------------------------------------------------------------
@@ -189,6 +200,7 @@ class Training:
         """Bring the run to the end of a step of which ``part`` was one; needs no other rank."""
         run, state = self.run, self.state
         state.step, state.epoch = state.step + 1, part.epoch
+        self.replicas.note_step(run, state.step)
         self._move_scheduler(totals.loss, state.step - 1)
         if self.source.has_ids:
             run.ledger = advance(run.ledger, state.step, totals.ids)
@@ -208,8 +220,17 @@ class Training:
             self._own_loss = metrics.add_returned(self.dist, samples, self.run.course.own_loss)
         finally:
             self.run.note(metrics.values)
+            self._note_loss(state.step, totals.loss + metrics.values.get("loss", 0.0))
             values = self._with_bytes(metrics.values | speed)
             self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
+
+    def _note_loss(self, step: int, loss: float) -> None:
+        course, before = self.run.course, self.run.course.losses
+        if math.isfinite(loss) and before.since_step is None:
+            return
+        course.losses = before.after(step, loss, is_scaled=scales_loss(self.adapter, self.state))
+        if self.dist.rank == 0 and course.losses.first_step != before.first_step:
+            warn_of_loss(course.losses.first_step)
 
     def _with_bytes(self, values: dict[str, float]) -> dict[str, float]:
         if len(values) > MAX_METRIC_NAMES:
@@ -294,6 +315,8 @@ class Training:
         began_s = time.perf_counter()
         asked = save_request > self.answered
         ends = bool(flags) or self._is_over
+        if self._alignment_is_due():
+            self._align()
         with (
             self._taking_long() if self.strategy.kept else nullcontext()
         ):  # it may renew its copies
@@ -311,6 +334,22 @@ class Training:
         self.link.progress(self.position(evaluating=True))
         yield
         self.link.progress(self.position())
+
+    def _alignment_is_due(self) -> bool:
+        return self.replicas.drift and self._has_reached(ALIGN_EVERY_N_STEPS)
+
+    def _align(self) -> None:
+        with self._taking_long():
+            self.replicas.align(self.strategy, self.run)
+
+    def _begin(self) -> None:
+        """Take up what earlier generations have left: copies that differ, and a loss that was not finite."""
+        with self._taking_long() if self.replicas.have_drifted else nullcontext():
+            self.replicas.begin(self.strategy, self.run)
+        if (step := self.run.course.losses.first_step) is not None:
+            self.link.progress(self.position())
+            if self.dist.rank == 0:  # the one before may have been lost before it said so
+                warn_of_loss(step)
 
     def _note_first_step(self) -> None:
         if not self._has_stepped:
@@ -375,6 +414,8 @@ class Training:
         step = self.state.step
         if self.checkpointer is None or not self._save_is_due(asked=asked):
             return
+        if self.replicas.drift:  # also if none is saved: the speed of a disk must not change bits
+            self._align()
         if not any_busy:
             self.strategy.before_saving(self.state)
             blob, cursor = self._to_save(), self.source.cursor(step)

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 from torch import Tensor
 
+from distroml.model import PlatformUse
 from distroml.runtime.checkpoint.data_position import POSITION_VALUE, DataPosition
 from distroml.runtime.checkpoint.manifest import LEDGER_VALUE, METRICS_VALUE, VALUES_PREFIX
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
@@ -18,6 +19,7 @@ from distroml.runtime.control.user_code import run_values
 from distroml.runtime.training import modes
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
 from distroml.runtime.training.early_stopping import Progress
+from distroml.runtime.training.finiteness import LossRecord
 from distroml.runtime.training.metrics import first_of
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
@@ -64,6 +66,11 @@ class Course(msgspec.Struct, omit_defaults=True):
     """Whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet."""
     count_units: list[tuple[float, float]] = []
     """For each call of ``dist.backward`` in a step: so many samples usually count so much (``weighting.units``)."""
+    losses: LossRecord = LossRecord()
+    platforms: tuple[PlatformUse, ...] = ()
+    """What its steps were computed with."""
+    may_have_drifted: bool = False
+    """Whether ranks that round differently have taken a step together."""
 
 
 @dataclass
@@ -129,6 +136,7 @@ class Run:
         """Go on in another job: what ended the one before does not end this one."""
         course = self.course
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
+        course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
 
     def records_since(self, step: int) -> list[MetricRecord]:
         """Records that a rank with the state of ``step`` does not have yet. A step may have two."""

@@ -1,4 +1,4 @@
-"""What follows from an evaluation: whether the run ends, and whether its best checkpoint can be told."""
+"""What follows from an evaluation: whether the run ends, and what its log warns of."""
 
 from __future__ import annotations
 
@@ -36,6 +36,14 @@ def warn_without_best_metric(spec: JobSpec, reported: dict[str, float], step: in
             f"checkpointing.best_metric is {saving.best_metric!r}, which the job has not reported by step "
             f"{step}, so no checkpoint is kept as the best. It reports: {', '.join(sorted(reported)) or 'nothing'}."
         )
+
+
+def warn_of_loss(step: int | None) -> None:
+    """Say that ``step`` was the first with a loss of NaN or infinity."""
+    say(
+        f"the loss was first not finite at step {step}. Training goes on; 'distroml checkpoint list' shows which "
+        "checkpoints are finite."
+    )
 
 
 def said_in(method: str, step: int) -> str:

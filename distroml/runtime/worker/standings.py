@@ -13,12 +13,17 @@ import msgspec
 import torch
 
 from distroml.errors import DistroMLError, InvalidSpec
+from distroml.model import Platform
 from distroml.runtime.control.user_code import Sources, differing, named
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 
 NO_STATE = -1
-_ROW = struct.Struct(">qq32s32sqq32s")
+PLATFORM_BYTES = 2048
+"""Enough for a bounded platform as JSON, also with four bytes for each character."""
+_ROW = struct.Struct(f">qq32s32sqq32s?{PLATFORM_BYTES}s")
+
+_platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(Platform | None)
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -38,13 +43,23 @@ class Standing(msgspec.Struct, frozen=True):
     """The newest generation that it began with the others; 0: none."""
     code: bytes = b""
     """SHA-256 of the sources of the user's code (``user_code``)."""
+    may_have_drifted: bool = False
+    """Whether ranks that round differently have trained its state together."""
+    platform: Platform | None = None
 
 
 def gather_standings(group: RankGroup, mine: Standing) -> list[Standing]:
     """Where each rank stands, in rank order."""
-    row = _ROW.pack(*msgspec.structs.astuple(mine))
+    *fields, platform = msgspec.structs.astuple(mine)
+    row = _ROW.pack(*fields, msgspec.json.encode(platform))
     rows = group.all_gather(torch.frombuffer(bytearray(row), dtype=torch.uint8))
-    return [Standing(*_ROW.unpack(bytes(row.numpy()))) for row in rows]
+    return [_unpacked(bytes(row.numpy())) for row in rows]
+
+
+def _unpacked(row: bytes) -> Standing:
+    *fields, platform = _ROW.unpack(row)
+    known = _platform_decoder.decode(platform.rstrip(b"\0"))
+    return msgspec.structs.replace(Standing(*fields), platform=known)
 
 
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:

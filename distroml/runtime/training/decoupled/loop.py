@@ -167,6 +167,8 @@ class DecoupledTraining(Training):
         means = means_of(shards)
         values = {"loss": means.pop("loss"), **first_of(means, MAX_METRICS_OF_STEP)}
         run.note(values)
+        self.replicas.note_step(run, step)
+        self._note_loss(step, values["loss"])
         throughput = sum(one.samples for one in shards) / step_s
         speed = {**tentative.lr, "step_time": step_s, "throughput": throughput}
         speed |= self._wait_metric(max(one.data_wait_s for one in shards))

@@ -132,6 +132,7 @@ class ServerTraining(DecoupledTraining):
             or self._is_last(tentative)
             or (tentative.ends_epoch if every is None else self._has_reached(every))
             or self._save_is_due(asked=False)
+            or self._alignment_is_due()
             or (self._statistics.size_bytes > 0 and self._averages_statistics)
         )
 

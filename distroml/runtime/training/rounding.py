@@ -1,0 +1,65 @@
+"""Finds out what this process computes with, and how that rounds."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import platform
+from functools import cache
+
+import torch
+
+from distroml.model import Platform
+from distroml.runtime.training.state.tensor_bytes import tensor_view
+
+CPU_INFO = "/proc/cpuinfo"
+INSTRUCTION_SETTINGS = ("MKL_ENABLE_INSTRUCTIONS", "MKL_CBWR", "ONEDNN_MAX_CPU_ISA")
+PROBE_SIDE = 67
+"""No multiple of a vector's length, so that the kernels for what is left over run too."""
+ROUNDING_CHARS = 12
+
+
+def this_platform(device: torch.device) -> Platform:
+    """That of this process, if it computes on ``device``."""
+    capability, threads = torch.backends.cpu.get_cpu_capability(), torch.get_num_threads()
+    settings = [f"{name}={os.environ[name]}" for name in INSTRUCTION_SETTINGS if name in os.environ]
+    gpu = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
+    version = str(torch.__version__)
+    known = repr((capability, gpu, version, threads)).encode()
+    return Platform(
+        processor=_processor(),
+        instructions=" ".join([capability, *settings]),
+        gpu=gpu,
+        torch=version,
+        threads=threads,
+        rounding=hashlib.sha256(known + _probe()).hexdigest()[:ROUNDING_CHARS],
+    ).bounded()
+
+
+@cache
+def _processor() -> str:
+    with contextlib.suppress(OSError), open(CPU_INFO, errors="replace") as lines:
+        for line in lines:
+            if line.startswith("model name"):
+                return " ".join(line.partition(":")[2].split())
+    return platform.machine()
+
+
+@cache
+def _probe() -> bytes:
+    """A hash of some results. Torch's libraries choose their kernels by maker, model and settings, and do not say which."""
+    digest = hashlib.sha256()
+    for dtype in (torch.float32, torch.float64):
+        counted = torch.arange(PROBE_SIDE**2, device="cpu") * 7919 % 1009 + 1
+        values = (counted.to(dtype) / 1013).view(PROBE_SIDE, PROBE_SIDE)
+        flat = values[:8].flatten()
+        products = (
+            values @ values,
+            values.mv(values[0]),
+            flat.dot(flat),
+            flat.lerp(flat.flip(0), 0.1),
+        )
+        for result in (*products, flat.exp(), flat.log(), flat.tanh(), flat.sqrt(), flat.norm()):
+            digest.update(tensor_view(result))
+    return digest.digest()
