@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct
-from msgspec.structs import FieldInfo, astuple, replace
+from msgspec.structs import FieldInfo, asdict, astuple, replace
 
 from distroml.errors import NotBuilt
 from distroml.spec_datasets import is_free_text
@@ -243,6 +243,8 @@ class _Need(NamedTuple):
 
 
 _T = TypeVar("_T")
+_LONG_MAP: Final = 16
+"""A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
 
 def as_of(level: int, value: _T) -> _T:
@@ -390,6 +392,12 @@ def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
                 changes[name] = _cut(held, level)
         return replace(value, **changes)
 
+    def as_map(value: Any) -> dict[str, Any]:
+        return {name: held for name, held in asdict(cut(value)).items() if held is not UNSET}
+
+    declared = len(kind.__struct_fields__)
+    if declared - len(newer) < _LONG_MAP <= declared:
+        return as_map
     if inner:
         return cut
     return (lambda value: replace(value, **unset)) if unset else None

@@ -11,7 +11,7 @@ import hashlib
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from distroml import levels
 from distroml.accounts import Accounts
@@ -134,10 +134,7 @@ class _Image(Struct, frozen=True):
 
 def encode_state(state: ClusterState) -> bytes:
     """Deterministic MessagePack of a state: equal states give equal bytes, on nodes of all versions."""
-    # As a dictionary: a struct that declares 16 fields or more gets a longer header, however few are written.
-    fields = asdict(levels.as_of(state.level, state))
-    known = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
-    written = msgspec.Raw(msgspec.msgpack.encode(known))
+    written = msgspec.Raw(msgspec.msgpack.encode(levels.as_of(state.level, state)))
     return msgspec.msgpack.encode(_Image(state.level, written))
 
 

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from torch import nn
 
 from distroml.runtime.training.dist import MOVE, STOP, VACATE, Dist
 from distroml.runtime.training.group.process_group import RankGroup
@@ -33,7 +34,7 @@ class Saver:
 def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     """A generation that goes on from step 10, at which a checkpoint is due."""
     run = SimpleNamespace(
-        state=SimpleNamespace(step=10),
+        state=SimpleNamespace(step=10, model=nn.Identity()),
         evaluated=10,
         course=Course(),
         blob=lambda adapter, position: None,
