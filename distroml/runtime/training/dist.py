@@ -78,6 +78,8 @@ class Dist(Exchanges):
     _rules: StepRules
     _is_attached = False
     """Whether there is a model to train, to which the fields above belong."""
+    rounds_alike = True
+    """False: the ranks' weights, and what follows from them, differ by rounding; ``pieces.alignment`` compares them instead."""
     _may_repeat = True
     """Whether the next step is the generation's first, which the one before may have cut short."""
 
@@ -211,7 +213,8 @@ class Dist(Exchanges):
             if not self._has_one_part:
                 raise step_checks.needs_one_part("changes parameters before dist.backward")
             step.has_mixed = True
-            if not self._watch.used:  # a forward pass may have done it, by the samples of this rank
+            # A forward pass may have done it, by the samples of this rank.
+            if self.rounds_alike and not self._watch.used:
                 step.notes[step.place].parameters = self._trained.fingerprint()
         if count is not None and arithmetic.is_first():
             metrics["count"] = count
@@ -269,6 +272,8 @@ class Dist(Exchanges):
             step_checks.warn_of_additions(state)
         start = StepStart(state, self._trained.modules.values(), may_repeat=self._may_repeat)
         self._may_repeat = False
+        if not self.rounds_alike:
+            start.options_digest = 0
         notes = [ShardNote(one.ids_digest, one.data_wait_s) for one in shards]
         self._current = OpenStep(state, self.step, shards, flags, ready, start, notes)
         self._gradients.put_back(state)
