@@ -29,7 +29,8 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
         DistroMLError: the plan does not fit the model; says where.
     """
     plain = plain_names(model)
-    modules = {plain(path): module for path, module in model.named_modules()}
+    paths = dict(model.named_modules())
+    modules = {plain(path): module for path, module in paths.items()}
     layers = [name for name, one in modules.items() if isinstance(one, (nn.Linear, nn.Embedding))]
     known = f"Layers of the model: {', '.join(layers[:MAX_TOLD]) or 'none that can be cut'}"
     if not isinstance(plan, Mapping) or not plan:
@@ -42,7 +43,8 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
         if not isinstance(style, str) or style not in LAYER_OF:
             raise _refused(f"gives '{pattern}' the style {style!r}; use {', '.join(LAYER_OF)}")
         matches = re.compile(re.escape(str(pattern)).replace(r"\*", "[^.]*")).fullmatch
-        names = list(filter(matches, modules))
+        # A plan may spell out what a wrapper puts into names.
+        names = list(filter(matches, modules)) or [plain(one) for one in paths if matches(one)]
         if not names:
             raise _refused(f"names '{pattern}', which the model does not have. {known}")
         for name in names:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.arithmetic import is_first
 
 _storages: WeakSet[torch.UntypedStorage] = WeakSet()
 
@@ -39,3 +40,7 @@ def fill(tensor: Tensor, values: Tensor) -> None:
     other = torch_compat.make_subclass(type(tensor), values, tensor.requires_grad)
     vars(other).update(vars(tensor))
     torch.utils.swap_tensors(tensor, other)
+    for table in () if is_first() else torch_compat.TENSOR_HOOKS:
+        # The object has kept its hooks, but autograd knows them only of what is now ``other``.
+        if (hooks := getattr(tensor, table)) is not None:
+            setattr(tensor, table, hooks)

@@ -8,7 +8,8 @@ from typing import TypeVar
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-from distroml.runtime.training.torch_compat import COMPILED
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED
 
 PARALLEL = "module."
 """What data parallel wrappers put into names."""
@@ -16,24 +17,30 @@ PARALLEL = "module."
 T = TypeVar("T")
 
 
+def unwrapped(name: str) -> str:
+    """A name without the parts that only wrappers have: those of ``torch.compile`` and of activation checkpointing."""
+    name += "."  # a wrapped module's own name ends with the wrapper's
+    if not is_first():  # names are part of a state's digest
+        name = name.replace(CHECKPOINTED, "")
+    return name.replace(COMPILED, "").removesuffix(".")
+
+
 def plain_names(model: nn.Module) -> Callable[[str], str]:
-    """Map the names of the model's parts to their names in the unwrapped model."""
+    """Map the names of the model's parts, or those in its ``state_dict``, to their names in the unwrapped model."""
     wrappers = [
-        f"{path}.{PARALLEL}" if path else PARALLEL
+        f"{unwrapped(path)}.{PARALLEL}".lstrip(".")
         for path, module in model.named_modules()
         if isinstance(module, (DataParallel, DistributedDataParallel))
     ]
 
     def plain(name: str) -> str:
-        if not wrappers and COMPILED[:-1] not in name:
-            return name
-        name += "."  # a wrapped module's own name ends with the wrapper's
+        name = unwrapped(name) + "."
         for prefix in reversed(wrappers):
             if name.startswith(prefix):
                 name = prefix.removesuffix(PARALLEL) + name[len(prefix) :]
-        return name.replace(COMPILED, "").removesuffix(".")
+        return name.removesuffix(".")
 
-    return plain
+    return plain if wrappers else unwrapped
 
 
 def parameters_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -45,11 +52,11 @@ def parameters_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
 def own_names(saved: Iterable[str], own: Collection[str]) -> dict[str, str]:
     """From names that were saved, maybe of a wrapped model, to those of the plain one, of which ``own`` are some.
 
-    Earlier versions saved the names that ``torch.compile`` makes, and files from elsewhere have those of data parallel ones.
+    Earlier versions saved the names that wrappers make, and files from elsewhere have those of data parallel ones.
     """
     found = {}
     for name in saved:
-        bare = name.replace(COMPILED, "")
+        bare = unwrapped(name)
         likely = (bare, bare.removeprefix(PARALLEL), PARALLEL + bare)
         found[name] = next((one for one in likely if one in own), bare)
     return found

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state.memory_layout import kept_strides, laid_out, usual_strides
-from distroml.runtime.training.state.module_names import own_names
+from distroml.runtime.training.state.module_names import own_names, unwrapped
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 
 OWN_SLOT = "#value"
@@ -122,6 +122,9 @@ def load(
     parameters = [one for group in optimizer.param_groups for one in group["params"]]
     index_of = {name: index for index, name in enumerate(chain.from_iterable(saved_groups))}
     state: dict[Any, Any] = {index_of[name]: back(slots) for name, slots in values["plain"].items()}
+    # The tensors may have been renamed already: see ``former_names``.
+    index_of |= {unwrapped(name): index for name, index in index_of.items()}
+    own_strides = {unwrapped(key): one for key, one in values.get("strides", {}).items()}
     for key, tensor in tensors.items():
         name, _, slot = key.rpartition(".")
         parameter = parameters[index_of[name]]
@@ -129,7 +132,7 @@ def load(
             with torch.no_grad():
                 parameter.copy_(tensor)
             continue
-        strides = values.get("strides", {}).get(key) or _strides_beside(parameter, tensor)
+        strides = own_strides.get(unwrapped(key)) or _strides_beside(parameter, tensor)
         state.setdefault(index_of[name], {})[slot] = laid_out(tensor, strides)
     state |= dict(back(values.get("common", [])))
     told = {
