@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.optimizer_watch import OptimizerWatch, parameters_of
+from distroml.runtime.training.state.module_names import fitted
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 
@@ -63,8 +64,11 @@ class KeptGradients:
         """At the beginning of a step: put back the gradients that no optimizer has used yet, and only those."""
         for parameter in self._trained.all:
             parameter.grad = None
-        for name, gradient in state.gradients.items():
-            self._trained.named[name].grad = gradient.clone()
+        named, waiting = self._trained.named, state.gradients
+        if not waiting.keys() <= named.keys():  # an earlier version saved them
+            waiting = fitted(waiting, named)
+        for name, gradient in waiting.items():
+            named[name].grad = gradient.clone()
 
     def unused(self, state: TrainState) -> dict[str, Tensor]:
         """Gradients for optimizers that made no step yet."""

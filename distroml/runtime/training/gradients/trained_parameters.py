@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.torch_compat import module_table, parameter_table, version_of
 
 _is_trained = attrgetter("requires_grad")
@@ -69,7 +71,9 @@ class TrainedParameters:
         for root, module in self._roots.items():
             prefix = f"{root}." if root else ""
             modules |= {prefix + path: one for path, one in module.named_modules()}
-            for name, parameter in module.named_parameters():
+            # Checkpoints have gradients and error feedback under these names.
+            own = dict(module.named_parameters()) if is_first() else parameters_by_name(module)
+            for name, parameter in own.items():
                 named.setdefault(parameter, prefix + name)
         if not _same(modules.values(), self.modules.values()):
             self.modules = modules
