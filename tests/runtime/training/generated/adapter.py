@@ -13,12 +13,13 @@ from torch import Tensor, nn
 import distroml
 from tests.runtime.training.generated import data, models, program
 from tests.runtime.training.generated.job import VARIABLE, job_of
-from tests.runtime.training.generated.order import DIGEST, loader_batches
+from tests.runtime.training.generated.order import DIGEST, LOADERS, loader_batches
 
 JOB = job_of(os.environ[VARIABLE])
 SHAPE = data.SHAPES[JOB.shape]
 NEEDS_STEP = (
     JOB.own_step
+    or JOB.declares == "count"
     or JOB.penalty
     or JOB.second
     or JOB.clip in ("dist", "torch")
@@ -52,14 +53,15 @@ class Adapter(distroml.FrameworkAdapter):
             super().init_module(name, module)
             models.initialize(name, module)
 
-    if JOB.source == "loader":
+    if JOB.source in LOADERS:
 
         def build_dataloader(self, spec: Any, shard: int, shards: int) -> Any:
-            return torch.utils.data.DataLoader(
+            loader = torch.utils.data.DataLoader(
                 data.samples_of(JOB, JOB.samples),
                 batch_sampler=loader_batches(JOB, shard),
                 collate_fn=SHAPE.collate,
             )
+            return loader if JOB.source == "loader" else list(loader)
 
     else:
 
@@ -67,6 +69,16 @@ class Adapter(distroml.FrameworkAdapter):
             return (
                 Stream() if JOB.source == "stream" else Samples(data.samples_of(JOB, JOB.samples))
             )
+
+    if JOB.source == "sliced_batches":
+
+        def slice_batch(self, batch: Any, begin: int, end: int) -> Any:
+            return SHAPE.collate(data.uncollated(JOB, batch)[begin:end])
+
+    if JOB.declares == "loss_count":
+
+        def loss_count(self, batch: Any) -> Tensor:
+            return program.count(JOB, batch)
 
     if JOB.shape != "pairs":
 
@@ -121,7 +133,9 @@ class Adapter(distroml.FrameworkAdapter):
             state.model.zero_grad()
             scores = self.forward(state.module, batch)
             loss = program.whole_loss(JOB, state.model, self.second, scores, batch)
-            dist.backward(loss)
+            dist.backward(
+                loss, count=program.count(JOB, batch) if JOB.declares == "count" else None
+            )
             if JOB.clip == "dist":
                 dist.clip(program.CLIP_NORM)
             if JOB.clip == "torch":

@@ -47,6 +47,15 @@ def samples_of(job: Job, count: int, seed: int = 1) -> list[Any]:
     return [_padded(one) for one in samples] if job.shape == "pairs" else samples
 
 
+def uncollated(job: Job, batch: Any) -> list[Any]:
+    tokens, *patches, targets = SHAPES[job.shape].opened(batch)
+    if job.shape == "pairs":
+        return list(zip(tokens, targets, strict=True))
+    own = patches[0].split((tokens == PATCH).sum(1).tolist()) if patches else [None] * len(tokens)
+    rows = zip(tokens, targets, own, strict=True)
+    return [Sample(row[row != PAD], wanted[row != PAD], some) for row, wanted, some in rows]
+
+
 def _padded(sample: Sample) -> tuple[Tensor, Tensor]:
     room = (0, LENGTH - len(sample.tokens))
     return functional.pad(sample.tokens, room), functional.pad(sample.targets, room, value=IGNORED)

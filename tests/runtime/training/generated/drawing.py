@@ -9,10 +9,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tests.runtime.training.generated import data, files, layers, losses, optimizers, program
+from tests.runtime.training.generated import (
+    data,
+    files,
+    layers,
+    losses,
+    optimizers,
+    program,
+    stateful,
+    wrappers,
+)
 from tests.runtime.training.generated.job import LOCAL, MESHED, Death, Job
 from tests.runtime.training.generated.models import TRAITS
-from tests.runtime.training.generated.order import SOURCES
+from tests.runtime.training.generated.order import LOADERS, SOURCES
 
 STRATEGIES = {
     "data_parallel": 4,
@@ -43,7 +52,7 @@ def draw(seed: int) -> Job:
     dice = Dice(seed)
     job = _strategy(dice)
     source = dice.among(SOURCES, 0.3, "indexed")
-    needs_samples = job.strategy in LOCAL or source == "loader"
+    needs_samples = job.strategy in LOCAL or source in LOADERS
     samples, batch_size = dice.among(SIZES[:-2] if needs_samples else SIZES, 0.6, SIZES[0])
     job = replace(
         job,
@@ -61,6 +70,7 @@ def draw(seed: int) -> Job:
         batch_size=batch_size,
         holdout=dice.chance(0.15),
         loss=dice.among(losses.LOSSES, 0.6, "default"),
+        declares=dice.among(("count", "loss_count"), 0.3),
         penalty=dice.chance(0.04),
         own_step=dice.chance(0.2),
         optimizer=dice.among(optimizers.OWN, 0.35) or dice.among(optimizers.OF_TORCH),
@@ -107,9 +117,9 @@ def _strategy(dice: Dice) -> Job:
 
 
 def _block(dice: Dice) -> str:
-    layer = dice.among(layers.STATEFUL, 0.3) or dice.among(layers.STATELESS)
-    wrapper = dice.among((*layers.RESHAPING, "lora", *["checkpoint_wrapper"] * 2), 0.35)
-    if layer in layers.STATEFUL and wrapper in layers.RECOMPUTING:
+    layer = dice.among(stateful.STATEFUL, 0.3) or dice.among(layers.STATELESS)
+    wrapper = dice.among((*wrappers.RESHAPING, "lora", *["checkpoint_wrapper"] * 2), 0.35)
+    if layer in stateful.STATEFUL and wrapper in wrappers.RECOMPUTING:
         return layer  # it would count twice, in a plain loop too
     if layer == "mlp" and dice.chance(0.15):
         wrapper = "compiled"  # seldom: it costs as much as five jobs
@@ -118,11 +128,17 @@ def _block(dice: Dice) -> str:
 
 def _made_sound(dice: Dice | None, job: Job) -> Job:
     changes: dict[str, Any] = {}
-    has_hooks = job.layers & {"expert_load", "annealed", "loose_tensor"}
+    has_hooks = any(stateful.acts_after_update(stateful.LAYERS.get(n, object)) for n in job.layers)
     if job.optimizer == "of_spec":
         changes["groups"] = "one"
         if has_hooks or job.second == "late_reference":
             changes["optimizer"] = "nesterov"
+    if losses.LOSSES[job.loss].hides_count:
+        changes["declares"] = job.declares or "loss_count"
+    if job.loss == "mixed":
+        changes["declares"] = ""  # no one count is right
+    if job.loss == "all_positions" and job.shape != "pairs":
+        changes["loss"] = "per_text"  # it would depend on the padding
     if job.optimizer == "two":
         changes["groups"] = "one"
     if job.optimizer in optimizers.WITHOUT_RATE:
@@ -139,7 +155,7 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
 
 
 def _disturbed(dice: Dice, job: Job) -> Job:
-    has_state = job.second or job.layers & layers.STATEFUL.keys()
+    has_state = job.second or job.layers & stateful.STATEFUL.keys()
     if not dice.chance(0.45 if has_state else 0.2):
         return job
     ranks = dice.randint(1, job.workers - 1) if job.workers > 1 and dice.chance(0.3) else 0

@@ -56,6 +56,8 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     holdout: bool = False
 
     loss: str = "default"
+    declares: str = ""
+    """How it says what its loss counts: by ``count`` or by ``loss_count``."""
     penalty: bool = False
     own_step: bool = False
     optimizer: str = "sgd"

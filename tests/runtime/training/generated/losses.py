@@ -14,8 +14,10 @@ from tests.runtime.training.generated.data import IGNORED, PAD, VOCABULARY
 
 class Loss(NamedTuple):
     mean: Callable[[Tensor, Tensor], Tensor]
-    count: Callable[[Tensor], Tensor] | None = None
-    """What it is a mean over, from the targets; None: over the samples."""
+    count: Callable[[Tensor], Tensor | int] = len
+    """What it is a mean over, from the targets."""
+    hides_count: bool = False
+    """Whether the manual says that such a loss must declare its count."""
 
 
 def _entropy(scores: Tensor, targets: Tensor, **options: object) -> Tensor:
@@ -54,6 +56,56 @@ def _per_text(scores: Tensor, targets: Tensor) -> Tensor:
     return (_each(scores, targets).sum(1) / (targets != IGNORED).sum(1).clamp(min=1)).mean()
 
 
+def _mask(targets: Tensor) -> Tensor:
+    return (targets != IGNORED).float()
+
+
+def _guarded(scores: Tensor, targets: Tensor) -> Tensor:
+    return _entropy(scores, targets) if _tokens(targets) else scores.sum() * 0.0
+
+
+def _in_chunks(scores: Tensor, targets: Tensor) -> Tensor:
+    chunks = zip(scores.chunk(2, 1), targets.chunk(2, 1), strict=True)
+    return sum(_entropy(*pair, reduction="sum") for pair in chunks) / _tokens(targets)
+
+
+def _focal(scores: Tensor, targets: Tensor) -> Tensor:
+    each = _each(scores, targets).masked_select(targets != IGNORED)
+    return ((1 - (-each).exp()) ** 2 * each).mean()
+
+
+def _divergence(scores: Tensor, targets: Tensor) -> Tensor:
+    mask = targets != IGNORED
+    wanted = (3.0 * functional.one_hot(targets[mask], VOCABULARY)).softmax(-1)
+    return functional.kl_div(scores[mask].log_softmax(-1), wanted, reduction="batchmean")
+
+
+def _binary(scores: Tensor, targets: Tensor) -> Tensor:
+    mask = targets != IGNORED
+    wanted = functional.one_hot(targets[mask], VOCABULARY).float()
+    return functional.binary_cross_entropy_with_logits(scores[mask], wanted)
+
+
+def _answered(targets: Tensor) -> Tensor:
+    return (targets != IGNORED).any(1)
+
+
+def _per_answer(scores: Tensor, targets: Tensor) -> Tensor:
+    rows = _answered(targets)
+    return (_each(scores, targets).sum(1)[rows] / _mask(targets).sum(1)[rows]).mean()
+
+
+def _in_a_loop(scores: Tensor, targets: Tensor) -> Tensor:
+    pairs = zip(scores, _label(targets), strict=True)
+    return sum(functional.cross_entropy(row[1], label) for row, label in pairs) / len(scores)
+
+
+def _stacked(scores: Tensor, targets: Tensor) -> Tensor:
+    pairs = zip(scores, targets, strict=True)
+    each = [functional.cross_entropy(*pair, reduction="sum") for pair in pairs]
+    return torch.stack(each).mean() / 4
+
+
 def _label(targets: Tensor) -> Tensor:
     return targets[:, 1].clamp(min=0)
 
@@ -74,6 +126,26 @@ LOSSES = {
     "sum_over_count": Loss(lambda s, t: _entropy(s, t, reduction="sum") / _tokens(t), _tokens),
     "selected": Loss(_selected, _tokens),
     "with_z": Loss(_with_z, _tokens),
+    "guarded": Loss(_guarded, _tokens),
+    "nan_to_num": Loss(lambda s, t: _entropy(s, t).nan_to_num(), _tokens),
+    "in_chunks": Loss(_in_chunks, _tokens),
+    "focal": Loss(_focal, _tokens),
+    "divergence": Loss(_divergence, _tokens),
+    "binary": Loss(_binary, _tokens),
+    "python_count": Loss(lambda s, t: _each(s, t).sum() / max(1, int(_tokens(t))), _tokens),
+    "with_epsilon": Loss(lambda s, t: _each(s, t).sum() / (_mask(t).sum() + 1e-8), _tokens),
+    "reciprocal": Loss(lambda s, t: _each(s, t).sum() * (1 / _mask(t).sum()), _tokens),
+    "mean_by_mean": Loss(lambda s, t: _each(s, t).mean() / _mask(t).mean(), _tokens),
+    "dot": Loss(lambda s, t: _each(s, t).flatten() @ _mask(t).flatten() / _tokens(t), _tokens),
+    "nanmean": Loss(lambda s, t: _each(s, t).where(t != IGNORED, torch.nan).nanmean(), _tokens),
+    "divided_first": Loss(
+        lambda s, t: (_each(s, t) * _mask(t) / _tokens(t)).sum(), _tokens, hides_count=True
+    ),
+    "mixed": Loss(lambda s, t: _entropy(s, t) + s[:, 0].square().mean(), _tokens),
+    "per_answer": Loss(_per_answer, lambda t: _answered(t).sum()),
+    "all_positions": Loss(lambda s, t: _each(s, t).mean()),
+    "in_a_loop": Loss(_in_a_loop),
+    "stacked": Loss(_stacked),
     "per_text": Loss(_per_text),
     "classes": Loss(lambda s, t: functional.cross_entropy(s[:, 1], _label(t))),
     "weighted_classes": Loss(

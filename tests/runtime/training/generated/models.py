@@ -13,7 +13,9 @@ from torch import Tensor, nn
 
 from tests.runtime.training.generated.data import PAD, PATCH, PATCH_WIDTH, VOCABULARY
 from tests.runtime.training.generated.job import Job
-from tests.runtime.training.generated.layers import LAYERS, RESHAPING, TRANSPARENT, WIDTH
+from tests.runtime.training.generated.layers import WIDTH
+from tests.runtime.training.generated.stateful import LAYERS
+from tests.runtime.training.generated.wrappers import RESHAPING, TRANSPARENT
 
 UNFREEZING_STEP = 2
 

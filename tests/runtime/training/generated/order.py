@@ -6,7 +6,9 @@ from distroml.runtime.data.order import rank_slice, round_keys, sample_at
 from tests.runtime.training.generated.job import Job
 
 DIGEST, SEED = "generated", 0
-SOURCES = ("indexed", "stream", "loader")
+LOADERS = ("loader", "batches", "sliced_batches")
+"""Torch's DataLoader, a list of batches, and such a list with a ``slice_batch``."""
+SOURCES = ("indexed", "stream", *LOADERS)
 
 
 def loader_batches(job: Job, worker: int) -> list[list[int]]:
@@ -30,6 +32,6 @@ def _batches(job: Job, numbers: list[int]) -> list[list[int]]:
 
 
 def _share(job: Job, batch: list[int], worker: int) -> list[int]:
-    if job.source == "loader":
+    if job.source in LOADERS:
         return batch[worker :: job.workers]
     return batch[slice(*rank_slice(len(batch), worker, job.workers))]

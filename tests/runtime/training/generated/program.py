@@ -11,10 +11,10 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from tests.runtime.training.generated.data import SHAPES, samples_of
 from tests.runtime.training.generated.job import Job
-from tests.runtime.training.generated.layers import Mlp
 from tests.runtime.training.generated.losses import LOSSES
 from tests.runtime.training.generated.models import UNFREEZING_STEP
 from tests.runtime.training.generated.optimizers import GROUPS, OPTIMIZERS, SCHEDULERS
+from tests.runtime.training.generated.stateful import acts_after_update
 
 CLIP_NORM, HELD_OUT = 0.3, 7
 CLIPS = ("of_spec", "dist", "torch")
@@ -29,12 +29,7 @@ def listed(several: Any) -> list[Any]:
 
 def build_optimizer(job: Job, model: nn.Module) -> Any:
     built = OPTIMIZERS[job.optimizer](GROUPS[job.groups](model))
-    changing = [
-        one
-        for one in model.modules()
-        if isinstance(one, Mlp) and type(one).after_update is not Mlp.after_update
-    ]
-    for block in changing:
+    for block in (one for one in model.modules() if acts_after_update(type(one))):
         listed(built)[-1].register_step_post_hook(lambda *_, one=block: one.after_update())
     return built
 
@@ -58,10 +53,9 @@ def loss(job: Job, scores: Tensor, batch: Any) -> Tensor:
     return LOSSES[job.loss].mean(scores, SHAPES[job.shape].opened(batch)[-1])
 
 
-def count(job: Job, batch: Any) -> Tensor | None:
-    """What the loss is a mean over; None: over the samples."""
-    counted = LOSSES[job.loss].count
-    return counted and counted(SHAPES[job.shape].opened(batch)[-1])
+def count(job: Job, batch: Any) -> Tensor | int:
+    """What the loss is a mean over."""
+    return LOSSES[job.loss].count(SHAPES[job.shape].opened(batch)[-1])
 
 
 def whole_loss(job: Job, model: nn.Module, second: Any, scores: Tensor, batch: Any) -> Tensor:

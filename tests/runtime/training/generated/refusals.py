@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.runtime.training.generated.job import LOCAL, MESHED, Job
+from tests.runtime.training.generated.order import LOADERS
 
 SHARDED = ("zero", "fsdp", "hsdp", *MESHED)
 SERVER = "parameter_server"
@@ -34,12 +35,12 @@ REFUSALS = (
     Refusal(
         "a loader's batch cannot be cut",
         "accumulate cuts a batch",
-        lambda job: job.source == "loader" and job.accumulate > 1 and job.shape != "pairs",
+        lambda job: job.source == "batches" and job.accumulate > 1 and job.shape != "pairs",
     ),
     Refusal(
         "a loader's batch is a dataclass",
         "A batch must contain a tensor; Fields",
-        lambda job: job.source == "loader" and job.shape == "dataclass",
+        lambda job: job.source in LOADERS and job.shape == "dataclass",
     ),
     Refusal(
         "extra state in stages or slices",

@@ -19,10 +19,10 @@ from distroml.spec import JobSpec, convert_spec
 from tests.runtime.strategies.harness import Kill, Played, RankFailed, play
 from tests.runtime.training.generated import files, optimizers, plain, program
 from tests.runtime.training.generated.job import LOCAL, VARIABLE, Job
-from tests.runtime.training.generated.layers import PER_CALL
 from tests.runtime.training.generated.order import SEED, order_of
 from tests.runtime.training.generated.plain import Result
 from tests.runtime.training.generated.refusals import cause_of
+from tests.runtime.training.generated.stateful import PER_CALL
 from tests.runtime.worker.agent_stub import AgentStub
 
 SHARE = 1e-3

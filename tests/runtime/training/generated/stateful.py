@@ -1,0 +1,301 @@
+"""Blocks that keep something beside their weights, in the ways that people write that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from tests.runtime.training.generated.layers import EXPERTS, STATELESS, WIDTH, Experts, Mlp, Normed
+
+
+class ExpertLoad(Experts):
+    """Counts the samples of each expert in integers; after each update the counts move a bias."""
+
+    def add_parts(self) -> None:
+        super().add_parts()
+        self.register_buffer("load", torch.empty(EXPERTS, dtype=torch.int64))
+        self.register_buffer("bias", torch.empty(EXPERTS))
+
+    def reset_parameters(self) -> None:
+        self.load.zero_()
+        self.bias.zero_()
+
+    def chosen(self, scores: Tensor) -> Tensor:
+        chosen = (scores + self.bias).argmax(-1)
+        if self.training:
+            self.load += chosen.bincount(minlength=EXPERTS)
+        return chosen
+
+    def after_update(self) -> None:
+        self.bias += 0.02 * (self.load.float().mean() - self.load).sign()
+        self.load.zero_()
+
+
+class Watching(Mlp):
+    """Keeps one buffer, ``kept``, of what it sees in training."""
+
+    dtype, shape = torch.float32, (WIDTH,)
+
+    def add_parts(self) -> None:
+        self.register_buffer("kept", torch.empty(self.shape, dtype=self.dtype))
+
+    def reset_parameters(self) -> None:
+        self.kept.zero_()
+
+    def watch(self, rows: Tensor) -> None:
+        raise NotImplementedError
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        if self.training:
+            self.watch(hidden[:, 0].detach())
+        return hidden
+
+
+class RunningMean(Watching):
+    def watch(self, rows: Tensor) -> None:
+        self.kept = 0.8 * self.kept + 0.2 * rows.mean(0)
+
+
+class SamplesSeen(Watching):
+    dtype, shape = torch.int64, ()
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept += len(rows)
+
+
+class CodesUsed(Watching):
+    dtype = torch.bool
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept[rows.argmax(-1)] = True
+
+
+class Largest(Watching):
+    """As the observers of quantization."""
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept.copy_(torch.maximum(self.kept, rows.abs().amax(0)))
+
+
+class FloatSums(Watching):
+    """As the sizes of a codebook's clusters."""
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept += rows.softmax(-1).sum(0)
+
+
+class CallsInBuffer(Watching):
+    dtype, shape = torch.int64, ()
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept += 1
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        return super().mixed(hidden) * (1 + 0.1 * int(self.kept))
+
+
+class CallsInAttribute(Mlp):
+    calls = 0
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        self.calls += self.training
+        return hidden * (1 + 0.1 * self.calls)
+
+
+class CallsInExtraState(CallsInAttribute):
+    def get_extra_state(self) -> Any:
+        return torch.tensor(self.calls)
+
+    def set_extra_state(self, state: Any) -> None:
+        self.calls = int(state)
+
+
+class Annealed(Mlp):
+    """A plain number that falls after each update."""
+
+    def add_parts(self) -> None:
+        self.temperature = 2.0
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        return hidden / self.temperature
+
+    def after_update(self) -> None:
+        self.temperature *= 0.8
+
+
+class LooseTensor(Mlp):
+    """A tensor that is no buffer, and changes after each update."""
+
+    def add_parts(self) -> None:
+        self.offset = torch.zeros(WIDTH, device="cpu")
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        return hidden + self.offset
+
+    def after_update(self) -> None:
+        self.offset += 0.1
+
+
+class Smallest(Watching):
+    def watch(self, rows: Tensor) -> None:
+        self.kept = torch.min(self.kept, rows.min(dim=0).values)
+
+
+class Centre(Watching):
+    def watch(self, rows: Tensor) -> None:
+        self.kept.lerp_(rows.sum(0).to(self.kept.dtype) / len(rows), 0.2)
+
+
+class ClusterSizes(Watching):
+    """A moving average of counts, as in vector quantization."""
+
+    def watch(self, rows: Tensor) -> None:
+        chosen = functional.one_hot(rows.argmax(-1), WIDTH).float()
+        self.kept.data.mul_(0.9).add_(chosen.sum(0), alpha=0.1)
+
+
+class Histogram(Watching):
+    dtype = torch.int32
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept.index_add_(0, rows.argmax(-1), torch.ones(len(rows), dtype=torch.int32))
+
+
+class EverLarge(Watching):
+    dtype = torch.bool
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept |= (rows > 0.5).any(0)
+
+
+class Idle(Watching):
+    """For how many calls each code has not been chosen."""
+
+    dtype = torch.int64
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept += 1
+        self.kept[rows.argmax(-1)] = 0
+
+
+class Queue(Watching):
+    """Of the newest samples, as in contrastive learning."""
+
+    shape = (16, WIDTH)
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept = torch.cat([self.kept, rows])[-16:]
+
+
+def _add_to(total: Tensor, rows: Tensor) -> None:
+    total.add_((rows > 0).sum(0))
+
+
+class ByHelper(Watching):
+    dtype = torch.int64
+
+    def watch(self, rows: Tensor) -> None:
+        _add_to(self.kept, rows)
+
+
+class ByHook(Watching):
+    dtype = torch.int64
+
+    def add_parts(self) -> None:
+        super().add_parts()
+        self.register_forward_pre_hook(self.count)
+
+    @staticmethod
+    def count(module: nn.Module, inputs: tuple[Tensor]) -> None:
+        if module.training:
+            module.kept += (inputs[0][:, 0] > 0).sum(0)
+
+    def watch(self, rows: Tensor) -> None:
+        pass
+
+
+class Tally(Mlp):
+    """Counts in a plain number, which each update turns into a gain."""
+
+    def add_parts(self) -> None:
+        self.seen, self.gain = 0, 1.0
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        if self.training:
+            self.seen += hidden.size(0)
+        return hidden * self.gain
+
+    def after_update(self) -> None:
+        self.gain = 1 + self.seen / 100
+
+
+class TallyInDict(Mlp):
+    def add_parts(self) -> None:
+        self.figures = {"positive": 0, "gain": 1.0}
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        if self.training:
+            self.figures["positive"] += (hidden[:, 0] > 0).sum().item()
+        return hidden * self.figures["gain"]
+
+    def after_update(self) -> None:
+        self.figures["gain"] = 1 + self.figures["positive"] / 400
+
+
+class Logging(Mlp):
+    """Keeps what it saw last for people to look at, which changes no result."""
+
+    def add_parts(self) -> None:
+        self.last, self.norms = None, []
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        self.last = hidden.detach()
+        self.norms.append(float(self.last.norm()))
+        return hidden
+
+
+STATEFUL: dict[str, type[Mlp]] = {
+    "expert_load": ExpertLoad,
+    "running_mean": RunningMean,
+    "samples_seen": SamplesSeen,
+    "codes_used": CodesUsed,
+    "largest": Largest,
+    "float_sums": FloatSums,
+    "calls_in_buffer": CallsInBuffer,
+    "calls_in_attribute": CallsInAttribute,
+    "calls_in_extra_state": CallsInExtraState,
+    "annealed": Annealed,
+    "loose_tensor": LooseTensor,
+    "smallest": Smallest,
+    "centre": Centre,
+    "cluster_sizes": ClusterSizes,
+    "histogram": Histogram,
+    "ever_large": EverLarge,
+    "idle": Idle,
+    "queue": Queue,
+    "by_helper": ByHelper,
+    "by_hook": ByHook,
+    "tally": Tally,
+    "tally_in_dict": TallyInDict,
+    "logging": Logging,
+    "batch_norm": Normed,
+}
+LAYERS = STATELESS | STATEFUL
+PER_CALL = {
+    "running_mean",
+    "centre",
+    "cluster_sizes",
+    "idle",
+    "calls_in_buffer",
+    "calls_in_attribute",
+    "calls_in_extra_state",
+    "spectral_norm",
+}
+"""These change with each call, so in a plain loop too they depend on the number of parts that are accumulated."""
+
+
+def acts_after_update(kind: type) -> bool:
+    return issubclass(kind, Mlp) and kind.after_update is not Mlp.after_update
