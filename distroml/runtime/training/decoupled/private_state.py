@@ -15,7 +15,7 @@ from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.pieces.vote import copy_of
 from distroml.runtime.training.state.at_rest import to_store
-from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.state.module_names import parameters_by_name, unwrapped
 from distroml.runtime.training.state.optimizer_state import groups_of
 from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.precision import LossScale
@@ -84,7 +84,8 @@ class PrivateState:
         for name, optimizer in optimizers_of(state).items():
             known = _parameters(state, optimizer)
             slots[name] = {
-                known.get(key, key): one for key, one in whole["optimizer"][name].items()
+                known.get(unwrapped(key) if isinstance(key, str) else key, key): one
+                for key, one in whole["optimizer"][name].items()
             }
         scale = LossScale(*whole["loss_scale"] or ()) if state.loss_scale else None
         return cls(slots, whole["gradients"], scale)

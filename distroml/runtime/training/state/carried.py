@@ -10,7 +10,7 @@ joins later has none yet. What was saved then waits until its own code makes one
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -89,11 +89,17 @@ class Carried:
                 self._unmoved[name] = _contents(thing)
                 self._attributes.setdefault(name, attributes_of(thing, plain_names(thing)))
 
+    def save_always(self, names: Iterable[str]) -> None:
+        """Each worker makes these before its first step, but maybe with other values."""
+        for name in names:
+            self._unmoved.pop(name, None)
+            self._made.pop(name, None)
+
     def keep_first_values(self, state: TrainState) -> None:
         """Let ``load`` go back to a state in which a model had not changed yet, and which therefore leaves it out."""
         self._first = {
             name: copy.deepcopy(thing.state_dict())
-            for name, thing in self._beside(state).items()
+            for name, thing in self.beside(state).items()
             if name in self._unmoved
         }
 
@@ -114,7 +120,7 @@ class Carried:
 
     def dump(self, state: TrainState, aside: Aside) -> dict[str, Any]:
         """Their states by the names of the attributes; those that ``state`` has are left out."""
-        found = self._beside(state)
+        found = self.beside(state)
         saved = {}
         for name, thing in found.items():
             if name in self._unmoved and self._unmoved[name] == _contents(thing):
@@ -147,7 +153,7 @@ class Carried:
         device: torch.device | None,
     ) -> None:
         """Put back what ``dump`` took out of an adapter of the same class."""
-        found = self._beside(state)
+        found = self.beside(state)
         self._go_back({name: one for name, one in found.items() if name not in saved})
         late = saved.get(LATE, ())
         self._waiting, self._waits_for, self._waits_since_step = {}, (state, device), None
@@ -167,7 +173,7 @@ class Carried:
     def trained(self, state: TrainState) -> tuple[dict[str, nn.Module], list[Optimizer]]:
         """The models that an optimizer trains, by name, and the optimizers: their gradients are
         averaged over all workers."""
-        found = self._beside(state)
+        found = self.beside(state)
         optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
         moved = {
             id(parameter)
@@ -213,7 +219,7 @@ class Carried:
 
     def _end_waiting(self, name: str) -> None:
         assert self._waits_for is not None
-        waiting, found = self._waiting.pop(name), self._beside(self._waits_for[0])
+        waiting, found = self._waiting.pop(name), self.beside(self._waits_for[0])
         if name in found:
             self._load(name, waiting.plain, found, waiting.tensors)
         if not self._waiting:
@@ -256,7 +262,7 @@ class Carried:
                 if _has_state(thing):
                     yield path, thing
 
-    def _beside(self, state: TrainState) -> dict[str, Any]:
+    def beside(self, state: TrainState) -> dict[str, Any]:
         """Those that ``state`` does not have; one that has several names, by the first of them."""
         known = {
             id(one) for one in (*optimizers_of(state).values(), *schedulers_of(state).values())
