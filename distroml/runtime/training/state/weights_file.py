@@ -1,209 +1,261 @@
-"""Weights of a file that a new run begins with: safetensors, or a ``state_dict`` that ``torch.save`` wrote.
+"""Weights of a file that a new run begins with: what the model's own loader would take of it.
 
-People keep them in several wrappings: inside of a larger dict, with the prefixes of what the model was wrapped in, cut into
-shards with an index. All of these are taken. Nothing is unpickled but tensors and plain values.
+The parts are in ``pretrained``. ``reading`` maps the tensors, ``placing`` gives them the model's names, ``own_loader`` shows what the
+model's loader does with them, and ``verdict`` tells a new head from a wrong file.
 """
 
 from __future__ import annotations
 
-import pickle
-import re
-from argparse import Namespace
-from collections.abc import Iterator, Mapping
-from pathlib import Path, PosixPath
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
-import msgspec
-import numpy as np
-import safetensors.torch
 import torch
-from numpy._core.multiarray import scalar as np_scalar
 from torch import Tensor, nn
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.checkpoint.manifest import OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX
-from distroml.runtime.training.state.hollow import is_hollow
-from distroml.runtime.training.torch_compat import COMPILED
+from distroml.runtime.control.console import say
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.state.pretrained import hugging_face, lora
+from distroml.runtime.training.state.pretrained.hugging_face import Computed, like, made
+from distroml.runtime.training.state.pretrained.libraries import is_instance
+from distroml.runtime.training.state.pretrained.outline import Outline, place_of
+from distroml.runtime.training.state.pretrained.own_loader import Loaded, has_memory, watched
+from distroml.runtime.training.state.pretrained.peft_adapter import SavedAdapter, adapter_at
+from distroml.runtime.training.state.pretrained.placing import Placed, placed
+from distroml.runtime.training.state.pretrained.reading import snapshot_of
+from distroml.runtime.training.state.pretrained.refusal import FIELD, refused, unfit
+from distroml.runtime.training.state.pretrained.verdict import Differences, Verdict
 
-FIELD = "init_from.file"
-ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
-"""Where a larger dict keeps the ``state_dict``."""
-PREFIXES = ("module.", "model.")
-"""What names begin with where the model, or that of the file, is a part of something else."""
-MAX_PREFIXES = 3
-IN_FOLDER = ("model.safetensors.index.json", "model.safetensors")
-"""What a folder of Hugging Face has its weights in."""
-_SCALARS = (np.bool_, np.int32, np.int64, np.float32, np.float64)
-HARMLESS: list[Any] = [
-    Namespace,
-    PosixPath,
-    np.dtype,
-    np_scalar,
-    (np_scalar, "numpy.core.multiarray.scalar"),  # its name before numpy 2
-    *(type(np.dtype(one)) for one in _SCALARS),
-]
-"""What scripts save beside their weights, such as options and the best metric."""
-MAX_TOLD = 5
-"""Differing tensors that an error names."""
-MAX_CAUSE_CHARS = 300
+NAMES_PER_LINE = 20
+
+_told: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
+"""What the log has about each model; a file is opened for each piece of it."""
 
 
 def load_weights(model: nn.Module, file: str) -> int:
-    """Load the weights of ``file`` into ``model``, except for its hollow parameters, and return the number of tensors.
+    """Load the weights of ``file`` into the tensors of ``model`` that have memory, and return the number of tensors.
 
     Raises:
         InvalidSpec: as ``weights_for``.
     """
-    weights = weights_for(model, file)
-    hollow = {name for name, one in model.state_dict().items() if is_hollow(one)}
-    try:
-        model.load_state_dict({n: weights[n] for n in weights if n not in hollow}, strict=False)
-    except RuntimeError as error:
-        what = f"does not fit this job's model: {_first_line(error)}"
-        raise _refused(Path(file).expanduser(), what) from None
-    return len(weights)
+    return len(_weights(model, file, writes=True))
 
 
-def weights_for(model: nn.Module, file: str) -> dict[str, Any]:
-    """The weights of ``file``, by their names in the model's ``state_dict``.
+def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
+    """The weights of ``file``, by their names in the model's ``state_dict``. Each is read when it is asked for.
+
+    What the file lacks, such as a new head, and what of it is not used, is named in the log.
 
     Raises:
-        InvalidSpec: the file cannot be read, or has other tensors than the model; names it and them.
+        InvalidSpec: the file cannot be read, or is that of another model; names it and the tensors.
     """
-    path = Path(file).expanduser()
-    own = {name.replace(COMPILED, ""): (name, value) for name, value in model.state_dict().items()}
-    weights = _renamed(_unwrapped(read_file(path), path), own)
-    told = list(_differences(weights, {name: value for name, (_, value) in own.items()}))
-    if told:
-        more = f"; and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
-        raise _refused(path, f"does not fit this job's model: {'; '.join(told[:MAX_TOLD])}{more}")
-    return {own[name][0]: weights[name] for name in weights}
+    return _weights(model, file, writes=False)
 
 
-def read_file(path: Path) -> Any:
-    """What is in a file of weights, in a folder or in the shards that an index names.
+def untie(model: nn.Module, file: str) -> None:
+    """Part the tied weights of a model of Hugging Face that differ in ``file``, as ``from_pretrained`` does.
 
-    Raises:
-        InvalidSpec: there is none, it is broken, or it holds more than tensors and plain values.
+    Flan-T5 needs this: its configuration cannot say that its head is not tied. What is wrong with the file is told when it is
+    loaded.
     """
-    try:
-        if path.is_dir():
-            path = next((path / one for one in IN_FOLDER if (path / one).exists()), path)
-        if not path.exists():
-            raise _refused(
-                path, "does not exist on this node; each node that may run a worker needs it"
-            )
-        if not path.is_file():
-            raise _refused(path, f"is neither a file nor a folder with {' or '.join(IN_FOLDER)}")
-        if path.suffix == ".json":
-            index = msgspec.json.decode(path.read_bytes(), type=_Index)
-            shards = sorted(set(index.weight_map.values()))
-            return {
-                name: one
-                for shard in shards
-                for name, one in read_file(path.parent / shard).items()
-            }
-        with path.open("rb") as file:
-            head = file.read(9)
-        if head[8:] == b"{":  # after the length of its header
-            return safetensors.torch.load_file(path)
-        with torch.serialization.safe_globals(HARMLESS):
-            # Only a zip file can be mapped; the legacy format is not one.
-            return torch.load(path, map_location="cpu", weights_only=True, mmap=head[:2] == b"PK")
-    except InvalidSpec:
-        raise
-    except pickle.UnpicklingError as error:
-        raise _refused(
+    if is_first() or not any(is_instance(one, hugging_face.MODEL) for one in model.modules()):
+        return
+    path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
+    scopes = tuple(outline.prefixes[one] for one in outline.transformers)
+    with suppress(InvalidSpec):
+        if (adapter_file := adapter_at(path)) is not None:
+            path = SavedAdapter(outline, adapter_file).base() or path
+        for first, name in _not_tied(outline.own, placed(outline, path)):
+            tied, holder = outline.own[name], outline.holder(name)
+            if name.startswith(scopes) and isinstance(tied, nn.Parameter):
+                parted = nn.Parameter(torch.zeros_like(tied), tied.requires_grad)
+                setattr(outline.modules[holder], name[len(holder) :], parted)
+                say(f"{FIELD}: {name} differs from {first} in the file, so they are not tied")
+
+
+class _Weights(Mapping[str, Any]):
+    def __init__(self, values: dict[str, Any]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> Any:
+        return made(self._values[name])
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._values
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
+    path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
+    adapter_file = adapter_at(path)
+    if adapter_file is None or (is_first() and path.is_dir()):
+        values, notes = _of_model(outline, path, writes=writes)
+    else:
+        adapter = SavedAdapter(outline, adapter_file)
+        if (base := adapter.base()) is None:
+            values, notes = dict(outline.own), ["the base is the one that build_model has loaded"]
+            for name in _added_by_peft(outline):
+                del values[name]
+        else:
+            values, notes = _of_model(outline, base, writes=writes)
+            notes.insert(0, f"the base is that of {base}")
+        values |= adapter.load(writes=writes)
+    new = [name for name in _lacking(outline, values) if not name.endswith("num_batches_tracked")]
+    notes += _listed("not from the file, so as the model initializes them", new)
+    if _told.get(model) != notes:
+        _told[model] = notes
+        for note in notes:
+            say(f"{FIELD}: {note}")
+    return _Weights(values)
+
+
+def _added_by_peft(outline: Outline) -> list[str]:
+    prefixes = tuple(lora.added_by_peft(outline.modules))
+    return [name for name in outline.own if name.startswith(prefixes)]
+
+
+def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
+    """The values in the file of a whole model or of its base, and what the log is to say."""
+    given, own = placed(outline, path), outline.own
+    mapped = given.values.copy()
+    vars(mapped).update(vars(given.values))
+    for name, value in given.values.items():
+        if isinstance(value, Computed):
+            del mapped[name]
+        elif name in own and _sort(value) != _sort(own[name]):
+            del mapped[name]  # the loader would cast it
+    load = partial(outline.model.load_state_dict, mapped, strict=False)
+    loaded = watched(outline.model, own, load, writes=writes)
+    if loaded.errors:
+        raise unfit(path, loaded.errors)
+    values, found = _compared(outline, given, loaded)
+    if wrong := Verdict(outline, given.roots, found).wrong():
+        names = dict.fromkeys([*wrong, *found.unexpected, *found.mismatched, *found.missing])
+        raise unfit(path, [_in_words(name, own, given, found) for name in names])
+    for first, name in () if is_first() else _not_tied(own, given):
+        names = f"{given.origins[first]} and {given.origins[name]}"
+        raise unfit(path, [f"{names} differ in the file, and are one tensor here"])
+    values |= _derived(outline, values, path)
+    if writes:
+        with torch.no_grad():
+            for name, value in values.items():
+                if isinstance(value, Computed) and has_memory(own[name]):
+                    own[name].copy_(value.make())
+    notes = [f"the state_dict is {given.key} of the file"] if given.key else []
+    notes += [f"the file is for '{root[:-1]}' of the model" for root in given.roots if root]
+    notes += [_in_words(name, own, given, found) for name in found.mismatched]
+    unused = {given.origins.get(name, name) for name in loaded.unexpected}
+    return values, notes + _listed("not used", sorted(map(str, unused)))
+
+
+def _compared(
+    outline: Outline, given: Placed, loaded: Loaded
+) -> tuple[dict[str, Any], Differences]:
+    """The values that the model gets, and where it differs from the file."""
+    own = outline.own
+    offered = {name: one for name, one in given.values.items() if name in own}
+    absent = loaded.missing | loaded.unseen
+    mismatched = {
+        name: like(one) for name, one in offered.items() if _kind(one) != _kind(own[name])
+    }
+    for name, shape in loaded.mismatched.items():
+        mismatched.setdefault(name, torch.empty(shape, device="meta"))
+    # A copy into a tensor is one into all that are tied to it.
+    renamed = {
+        name: one for name, one in loaded.copied.items() if name in offered or name not in absent
+    }
+    for name in renamed.keys() - loaded.mismatched.keys():
+        mismatched.pop(name, None)  # a hook has made it fit
+    withheld = {
+        name for name in loaded.missing if isinstance(offered.get(name), Tensor)
+    }  # by a hook
+    withheld |= mismatched.keys()
+    values = {name: one for name, one in offered.items() if name not in withheld}
+    values |= {name: one for name, one in renamed.items() if name not in mismatched}
+    missing = [
+        name
+        for name in _lacking(outline, values)
+        if name in absent and name not in mismatched and not name.endswith("num_batches_tracked")
+    ]
+    unexpected = {
+        name: like(given.values.get(name, torch.empty(1, device="meta")))
+        for name in sorted(loaded.unexpected - given.ignored)
+    }
+    return values, Differences(values.keys(), missing, mismatched, unexpected)
+
+
+def _lacking(outline: Outline, values: Collection[str]) -> list[str]:
+    """The model's tensors that get no value; a file may have only one of several that are tied."""
+    present = {place_of(outline.own[name]) for name in values}
+    return [name for name, one in outline.own.items() if place_of(one) not in present]
+
+
+def _not_tied(own: Mapping[str, Any], given: Placed) -> Iterator[tuple[str, str]]:
+    """Pairs of names of one tensor of the model, for which the file has different values."""
+    firsts: dict[object, str] = {}
+    for name in own:
+        if not isinstance(value := given.values.get(name), Tensor):
+            continue
+        first = firsts.setdefault(place_of(own[name]), name)
+        other = given.values[first]
+        if place_of(other) != place_of(value) and not torch.equal(value, other.to(value.dtype)):
+            yield first, name
+
+
+def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[str, Computed]:
+    """What peft has computed from the weights that the base had before."""
+    if all(name in values for name in _added_by_peft(outline)):
+        return {}
+    if setting := lora.derived_from_base(outline.model):
+        raise refused(
             path,
-            f"holds more than tensors and plain values, or is damaged: {_what_it_holds(error)}. Save the weights alone, by "
-            "torch.save(model.state_dict(), path) or as safetensors",
-        ) from None
-    except Exception as error:  # a damaged file can make any library raise anything
-        raise _refused(
-            path, f"cannot be read; it may be damaged or cut short ({_first_line(error)})"
-        ) from None
-
-
-class _Index(msgspec.Struct):
-    """Which shard has which tensor."""
-
-    weight_map: dict[str, str]
-
-
-def _what_it_holds(error: pickle.UnpicklingError) -> str:
-    """The class that the file needs; torch's own text is about other ways to load it."""
-    found = re.search(r"GLOBAL (\S+)", str(error))
-    return f"it needs the class {found[1]}" if found else _first_line(error)
-
-
-def _unwrapped(saved: Any, path: Path) -> dict[str, Any]:
-    """The ``state_dict`` in what was saved."""
-    while isinstance(saved, Mapping):
-        inner = (saved[key] for key in ENVELOPES if isinstance(saved.get(key), Mapping))
-        found = next(inner, None)
-        if found is None:
-            break
-        saved = found
-    if not isinstance(saved, Mapping) or not any(isinstance(one, Tensor) for one in saved.values()):
-        raise _refused(
-            path, f"has no state_dict: it holds a {type(saved).__name__} without tensors"
+            f"comes too late for peft, which with {setting} may compute first values from the weights of the base. "
+            "Load the base in build_model, before get_peft_model, and leave init_from out",
         )
-    return {str(name).replace(COMPILED, ""): value for name, value in saved.items()}
+
+    def norm(layer: Any, weight: str) -> Tensor:
+        base = made(values[weight]).to(outline.own[weight].dtype)
+        return layer.get_weight_norm(base, torch.zeros(1), 0.0)
+
+    return {
+        name: Computed(outline.own[name], partial(norm, layer, weight))
+        for name, weight, layer in lora.magnitudes(outline.modules)
+        if name not in values and weight in values
+    }
 
 
-def _renamed(weights: dict[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """``weights`` under the names that the model knows best, without what ``export --all`` adds."""
-    for prefix in (OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX):
-        if not any(name.startswith(prefix) for name in own):
-            weights = {name: one for name, one in weights.items() if not name.startswith(prefix)}
-    return max(_namings(weights), key=lambda named: len(named.keys() & own.keys()))
+def _in_words(name: str, own: Mapping[str, Any], given: Placed, found: Differences) -> str:
+    if name in found.unexpected:
+        return f"{given.origins.get(name, name)} is only in the file"
+    if name in found.mismatched:
+        return f"{name} is {_kind(found.mismatched[name])} in the file and {_kind(own[name])} here"
+    return f"{name} is only in this job's model"
 
 
-def _namings(weights: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    for _ in range(1 + MAX_PREFIXES):
-        for prefix in ("", *PREFIXES):
-            yield {prefix + name: value for name, value in weights.items()}
-        weights = {_without_prefix(name): value for name, value in weights.items()}
+def _listed(what: str, names: list[str]) -> list[str]:
+    """Lines of the log that name all of ``names``."""
+    return [
+        f"{what}: {', '.join(names[at : at + NAMES_PER_LINE])}"
+        for at in range(0, len(names), NAMES_PER_LINE)
+    ]
 
 
-def _without_prefix(name: str) -> str:
-    prefix = next((one for one in PREFIXES if name.startswith(one)), "")
-    return name.removeprefix(prefix)
-
-
-def _differences(weights: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator[str]:
-    """What keeps the weights from being the model's, in words."""
-    for name in sorted(weights.keys() - own.keys()):
-        yield f"{name} is only in the file"
-    present = {_place(own[name]) for name in weights.keys() & own.keys()}
-    for name in sorted(own.keys() - weights.keys()):
-        # A file may have only one of several tied tensors, and old files lack the batch counter.
-        if _place(own[name]) not in present and not name.endswith("num_batches_tracked"):
-            yield f"{name} is only in this job's model"
-    for name in sorted(weights.keys() & own.keys()):
-        theirs, mine = weights[name], own[name]
-        if _kind(theirs) != _kind(mine):
-            yield f"{name} is {_kind(theirs)} in the file and {_kind(mine)} here"
-
-
-def _place(value: Any) -> object:
-    """Equal for tensors that share their memory."""
-    if isinstance(value, Tensor) and value.numel():
-        return value.data_ptr(), tuple(value.shape)
-    return id(value)
+def _sort(value: Any) -> str:
+    """What sort of numbers: floats of any precision will do for each other."""
+    if not isinstance(value, Tensor):
+        return "no tensor"
+    return "float" if value.is_floating_point() else "complex" if value.is_complex() else "integer"
 
 
 def _kind(value: Any) -> str:
-    """Shape, and what sort of numbers: floats of any precision will do for each other."""
-    if not isinstance(value, Tensor):
-        return "no tensor"
-    sort = "float" if value.is_floating_point() else "complex" if value.is_complex() else "integer"
-    return f"{sort}{list(value.shape)}"
-
-
-def _refused(path: Path, what: str) -> InvalidSpec:
-    return InvalidSpec(f"{FIELD}: {path} {what}.", field=FIELD)
-
-
-def _first_line(error: Exception) -> str:
-    return (str(error).strip() or type(error).__name__).splitlines()[0][:MAX_CAUSE_CHARS]
+    value = like(value)
+    return _sort(value) + (str(list(value.shape)) if isinstance(value, Tensor) else "")

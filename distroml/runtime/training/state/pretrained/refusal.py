@@ -1,0 +1,31 @@
+"""How a file of weights is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from distroml.errors import InvalidSpec
+
+FIELD = "init_from.file"
+MAX_TOLD = 5
+"""Differing tensors that an error names."""
+MAX_CAUSE_CHARS = 300
+
+
+def refused(path: Path, what: str) -> InvalidSpec:
+    """The error for a file; ``what`` goes on from its name."""
+    return InvalidSpec(f"{FIELD}: {path} {what}.", field=FIELD)
+
+
+def unfit(path: Path, differences: Sequence[str]) -> InvalidSpec:
+    """The error for a file of another model."""
+    more = f"; and {len(differences) - MAX_TOLD} more" if len(differences) > MAX_TOLD else ""
+    return refused(
+        path, f"does not fit this job's model: {'; '.join(differences[:MAX_TOLD])}{more}"
+    )
+
+
+def first_line(error: Exception) -> str:
+    """A library's error, in short."""
+    return (str(error).strip() or type(error).__name__).splitlines()[0][:MAX_CAUSE_CHARS]
