@@ -174,6 +174,7 @@ class Dist(Exchanges):
         self._gradients.close()
         if self._sync is not None:
             self._sync.close()
+            self._sync = None  # an adapter may keep this object, but not its buckets
             # They lie in buckets, which the next generation has no use for.
             for parameter in self._trained.all:
                 parameter.grad = None
