@@ -75,6 +75,7 @@ class Assembly:
         tensors: in the order of the file; their memory belongs to this shard until it is durable.
         base: tensors that may be referred to; None: all are written.
         threads: does the work.
+        after_reading: called whenever some of the tensors have been read.
     """
 
     def __init__(
@@ -85,8 +86,9 @@ class Assembly:
         *,
         base: Base | None = None,
         codec: Codec = "none",
+        after_reading: Callable[[], None] = lambda: None,
     ) -> None:
-        self._threads = threads
+        self._threads, self._after_reading = threads, after_reading
         self._references: list[TensorRecord] = []
         self._drafts = [_draft(tensor) for tensor in tensors]
         if base is None and codec != "none" and note.format == SHARDED_FORMAT:
@@ -96,6 +98,7 @@ class Assembly:
         if codec != "none":
             for draft in self._drafts:
                 self._compress(draft, keep_digests=base is not None)
+                after_reading()
         self._note = replace(
             note,
             references=tuple(self._references),
@@ -173,7 +176,11 @@ class Assembly:
                 draft.pieces[number] = memoryview(frame)
 
     def _each(self, work: Callable[[_T], None], items: Iterable[_T]) -> None:
-        futures = [self._threads.submit(work, item) for item in items]
+        def read(item: _T) -> None:
+            work(item)
+            self._after_reading()
+
+        futures = [self._threads.submit(read, item) for item in items]
         try:
             for future in futures:
                 future.result()

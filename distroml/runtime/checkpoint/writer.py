@@ -11,6 +11,7 @@ import secrets
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from msgspec import UNSET, Struct
@@ -106,6 +107,10 @@ class ShardWriter:
             self._buffer = allocate(size_bytes)
         return self._buffer[:size_bytes]
 
+    def drop_buffer(self) -> None:
+        """Let go of the buffer; a shard in flight keeps it until it is written."""
+        self._buffer = memoryview(b"")
+
     def make_room(self, size_bytes: int) -> None:
         """Allocate and pre-fault ``buffer`` in the background, so that its first use costs no more
         than the later ones."""
@@ -130,11 +135,15 @@ class ShardWriter:
         tensors: Sequence[TensorBytes],
         values: dict[str, Any] | None,
         regions: dict[str, Region] | None = None,
+        is_finite: Callable[[TensorBytes], bool] | None = None,
+        after_reading: Callable[[], None] = lambda: None,
     ) -> None:
-        """Start writing the shard of ``step``; ``tensors`` lie in the buffer and are the writer's until it is durable.
+        """Start writing the shard of ``step``; ``tensors`` are copies, and the writer's until it is durable.
 
         Args:
             regions: those of ``tensors`` that are parts of larger ones; None: each rank has the whole state.
+            is_finite: called with each of ``tensors`` in the writing thread, for ``ShardFact.finite``.
+            after_reading: see ``Assembly``.
         """
         note = ShardNote(
             format=FORMAT if regions is None else SHARDED_FORMAT,
@@ -150,9 +159,8 @@ class ShardWriter:
             values=values,
             regions=UNSET if regions is None else regions,
         )
-        self._thread = threading.Thread(
-            target=self._run, args=(identity, note, tensors), name="shard-write", daemon=True
-        )
+        run = partial(self._run, identity, note, tensors, is_finite, after_reading)
+        self._thread = threading.Thread(target=run, name="shard-write", daemon=True)
         self._thread.start()
 
     def wait(self) -> None:
@@ -160,12 +168,33 @@ class ShardWriter:
         if self._thread is not None:
             self._thread.join()
 
-    def _run(self, me: ShardIdentity, note: ShardNote, tensors: Sequence[TensorBytes]) -> None:
+    def _run(
+        self,
+        me: ShardIdentity,
+        note: ShardNote,
+        tensors: Sequence[TensorBytes],
+        is_finite: Callable[[TensorBytes], bool] | None,
+        after_reading: Callable[[], None],
+    ) -> None:
+        def check(tensor: TensorBytes) -> bool:
+            found = is_finite is None or is_finite(tensor)
+            after_reading()
+            return found
+
         step, cursor = note.step, note.cursor
         try:
             base = self._base(me, step) if self._base else None
             with _threads(sum(tensor.size_bytes for tensor in tensors)) as threads:
-                shard = Assembly(note, tensors, threads, base=base, codec=self._codec)
+                # First, since compression overwrites the bytes.
+                finite = all(list(threads.map(check, tensors))) if is_finite else None
+                shard = Assembly(
+                    note,
+                    tensors,
+                    threads,
+                    base=base,
+                    codec=self._codec,
+                    after_reading=after_reading,
+                )
                 file = self._store_shard(me, step, shard)
             fact = ShardFact(
                 step=step,
@@ -174,6 +203,7 @@ class ShardWriter:
                 file=file,
                 size_bytes=shard.size_bytes,
                 sha256=shard.header_sha256(),
+                finite=finite,
             )
         except Exception as error:
             self._on_abandoned(me, step, f"rank {me.rank}: {error}")

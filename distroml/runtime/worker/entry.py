@@ -41,6 +41,7 @@ from distroml.runtime.training.dist import VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
 from distroml.runtime.training.leftovers import explaining_ddp_leftovers
+from distroml.runtime.training.state.spilled import spill_to
 from distroml.runtime.worker import program
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
@@ -67,6 +68,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     """
     configure_torch(plan.threads)
     stacks.install(os.environ.get("TMPDIR", "/tmp"))
+    spill_to(os.path.dirname(plan.log_path))
     worker = Worker(plan)
     last: Finished | Failed
     end = ProgramEnd()

@@ -11,6 +11,7 @@ from functools import partial
 
 import msgspec
 
+from distroml.host import own_memory
 from distroml.reports import Marks, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.console import say
 from distroml.runtime.control.data_waits import WaitMeter
@@ -24,6 +25,7 @@ from distroml.runtime.training.batches.indexed import BatchSource
 from distroml.runtime.training.dist import STOP, VACATE, Dist
 from distroml.runtime.training.group.device import CPU
 from distroml.runtime.training.group.device_group import DeviceGroup
+from distroml.runtime.training.group.host_line import HostLine
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop import Training
@@ -87,6 +89,7 @@ class Membership:
         finally:
             self._dist.close()
             self._prepared.strategy.leave()
+            HostLine.forget(self._group)
 
     def live(self) -> WorkerOutcome | None:
         """The outcome of the run, or None where the ranks left together for the next generation.
@@ -202,6 +205,8 @@ class Membership:
     def _on_first_step(self) -> None:
         self._mark(stepped_at=host_time())
         self._tell(WorkerPhase.TRAINING)
+        # Not before: it takes time, and the first step could use the room that the recovery has left.
+        own_memory.release_unused()
         prepared = self._prepared
         if prepared.checkpointer is not None and prepared.run is not None:
             run, strategy = prepared.run, prepared.strategy

@@ -22,6 +22,7 @@ from distroml.runtime.training.pieces.state_transfer import Arrived, Transfer, p
 from distroml.runtime.training.pieces.transfer import gather_values, send_pieces
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.at_rest import contents_of, with_model
+from distroml.runtime.training.state.former_names import present_name, renamed
 from distroml.runtime.training.state.snapshot import (
     check_same_model,
     model_of,
@@ -29,6 +30,7 @@ from distroml.runtime.training.state.snapshot import (
     shapes_of,
 )
 from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.strategies.sharded import ShardedStrategy
 from distroml.runtime.worker.settlement import Settlement
 from distroml.runtime.worker.standings import NO_STATE, Standing
 
@@ -101,6 +103,12 @@ class PieceSettlement(Settlement):
                 f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
             )
 
+    def _make_room(self) -> None:
+        """A new process is about to get pieces, and must not have a whole model beside them."""
+        strategy = self._prepared.strategy
+        if self._prepared.run is None and isinstance(strategy, ShardedStrategy):
+            strategy.drop_first_weights()
+
     # --- from the ranks ----------------------------------------------------------------------------------------
 
     def _recover(self, version: Version, standings: list[Standing]) -> str:
@@ -120,6 +128,7 @@ class PieceSettlement(Settlement):
         common = self._pass_common(step, holder, behind, least_done)
         moves = moves_to(self._layout, version.held)
         pieces = self._pieces_at(step)
+        self._make_room()
         arrived = send_pieces(self._group, moves, pieces)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
@@ -153,6 +162,9 @@ class PieceSettlement(Settlement):
         """The common part is rank 0's and each piece its owner's, even if ``build_model`` makes other weights each time."""
         prepared, group, layout = self._prepared, self._group, self._layout
         strategy, start = prepared.strategy, prepared.plan.spec.init_from
+        if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
+            prepared.is_spent = True
+            raise Bereft("it must build its model anew, since the state that it was to get is lost")
         file = None if start is None else start.file
         if file is not None:
             say(f"begins with the {strategy.load_weights(prepared.fresh, file)} tensors of {file}")
@@ -174,10 +186,15 @@ class PieceSettlement(Settlement):
         if not is_own:
             theirs = model_of(StateBlob(shapes_of(manifest), {}))
             check_same_model(theirs, prepared.outline, checkpoint)
+        self._make_room()
         pieces = {
-            piece: read_regions(store, checkpoint, manifest, partial(self._region_of, piece))
+            piece: read_regions(
+                store, checkpoint, manifest, partial(self._region_of, piece, is_own)
+            )
             for piece in (COMMON, *self._layout.held_by(self._group.rank))
         }
+        if not is_own:
+            pieces = {piece: renamed(one) for piece, one in pieces.items()}
         common, step = pieces.pop(COMMON), manifest.step
         if weights_only:
             common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
@@ -188,7 +205,10 @@ class PieceSettlement(Settlement):
         if not is_own:
             self._begin_run().begin_anew()
 
-    def _region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
+    def _region_of(
+        self, piece: int, is_own: bool, name: str, shape: tuple[int, ...]
+    ) -> Region | None:
+        name = name if is_own else present_name(name)
         if self._join.weights_only and piece != COMMON and not name.startswith(MODEL_PREFIX):
             return None
         return self._prepared.strategy.region_of(piece, name, shape)

@@ -50,7 +50,7 @@ class Call:
 
 def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
     """Prepare the backward pass of a loss."""
-    nodes = sorted(_nodes_behind(loss), key=node_number)
+    nodes = sorted(nodes_behind(loss), key=node_number)
     numbers = [node_number(node) for node in nodes]
     for call in calls:
         first, end = (bisect_left(numbers, at) for at in (call.numbers.start, call.numbers.stop))
@@ -62,7 +62,8 @@ def in_backward() -> bool:
     return current_backward_id() != -1
 
 
-def _nodes_behind(loss: Tensor) -> set[Node]:
+def nodes_behind(loss: Tensor) -> set[Node]:
+    """The graph of its backward pass."""
     found: set[Node] = set()
     waiting = [loss.grad_fn]
     while waiting:

@@ -45,6 +45,11 @@ class HostLine:
         """The one line of a group."""
         return _lines.get(group) or _lines.setdefault(group, cls(group))
 
+    @staticmethod
+    def forget(group: RankGroup) -> None:
+        """Give up the memory of a closed group's line, whoever may still refer to the group."""
+        _lines.pop(group, None)
+
     def open_early(self) -> None:
         """With the next exchange; for a strategy whose first step has more of them than opening takes."""
         self._calls = max(self._calls, OPEN_AFTER - 1)

@@ -12,9 +12,13 @@ needs, and waits until the others have said so:
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping
+from dataclasses import dataclass
 
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.state.spilled import IN_MEMORY_BYTES, spilled, split_at
+from distroml.runtime.training.state.tensor_bytes import as_tensor, is_storable
 from distroml.runtime.training.state.train_state import StateBlob
 
 
@@ -31,3 +35,24 @@ def copy_of(blob: StateBlob) -> StateBlob:
     """A copy in host memory, which training does not change."""
     tensors = {name: one.detach().to("cpu", copy=True) for name, one in blob.tensors.items()}
     return StateBlob(tensors, copy.deepcopy(blob.values), dict(blob.regions))
+
+
+@dataclass(frozen=True)
+class OnDisk(StateBlob):
+    """A piece with tensors that are in a mapped file. Training needs a ``copy_of`` it."""
+
+
+def put_aside(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
+    """Copies for a rank in doubt. Most are never used, and in memory they would nearly double what the rank needs."""
+    return {piece: _aside(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()}
+
+
+def _aside(blob: StateBlob, room_bytes: int) -> StateBlob:
+    _, large = split_at(blob.tensors, room_bytes)
+    large = {name: one for name, one in large.items() if is_storable(one)}
+    if not large:
+        return copy_of(blob)
+    others = {name: one for name, one in blob.tensors.items() if name not in large}
+    rest = copy_of(StateBlob(others, blob.values, blob.regions))
+    copies = rest.tensors | {one.name: as_tensor(one) for one in spilled(large).tensors}
+    return OnDisk({name: copies[name] for name in blob.tensors}, rest.values, rest.regions)

@@ -67,6 +67,8 @@ class Pieces:
         """By piece and parameter."""
         self.parts: dict[str, list[Part]] = {name: [] for name in cut}
         """The same by parameter."""
+        self.gradient_memory: dict[int, dict[str, Tensor]] = {}
+        """For the gradients of what is held. It outlasts generations, so that a recovery neither frees nor allocates it."""
         self.changed: set[str] = set()
         """Parameters that have changed in their pieces, equal on all ranks. Whoever derives weights from them clears it."""
         self.before_update: Callable[[], None] = lambda: None

@@ -1,7 +1,7 @@
 """Adds up the gradients of all logical shards, in their order, at the owner of each piece.
 
 The gradients of some neighbouring parameters are sent as soon as backward has made them, and then dropped. So a rank that
-computes one part of each batch never has the gradients of the whole model, except in its first backward pass.
+computes one part of each batch never has the gradients of the whole model, except in a first backward pass that has to count them.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.fully_sharded.calls import nodes_behind
 from distroml.runtime.training.gradients.lane import Lane
 from distroml.runtime.training.gradients.sync import came_too_often, checked_gradient
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -135,6 +137,8 @@ class ReduceScatter:
         this = self._pass = _Pass(self._shards.mine[place], silent, last)
         try:
             if loss is not None:
+                if self._usual is None and not _may_come_again(loss):
+                    self._usual = Counter()
                 loss.backward()
                 self._usual = self._usual or this.arrived
             return None if notes is None else self._finish(this, notes)
@@ -227,3 +231,8 @@ class ReduceScatter:
             for name in bucket.names
             for piece, region in sums.pieces.cut[name].items()
         )
+
+
+def _may_come_again(loss: Tensor) -> bool:
+    """Whether a gradient may come more than once: a function in Python may run a backward pass of its own."""
+    return any(isinstance(node, BackwardCFunction) for node in nodes_behind(loss))

@@ -27,10 +27,11 @@ class Sums:
     ) -> None:
         self.pieces, self.transport, self.layout = pieces, transport, layout
         self._compression = compression
+        for piece in pieces.gradient_memory.keys() - set(layout.held_by(transport.group.rank)):
+            del pieces.gradient_memory[piece]
         self.used: frozenset[str] = frozenset()
         """The parameters that have a gradient in this step, equal on all ranks."""
         self._norms: dict[str, Tensor] = {}
-        self._memory: dict[Key, Tensor] = {}
         self._measurers = {
             name: layout.holders[list(regions)[number % len(regions)]][0]
             for number, (name, regions) in enumerate(pieces.cut.items())
@@ -52,9 +53,10 @@ class Sums:
         """The gradient of a held tensor, to be overwritten. Its memory is kept from step to step."""
         values = self.pieces.held[key[0]][key[1]]
         if values.grad is None:
-            if key not in self._memory:
-                self._memory[key] = torch.empty_like(values)
-            values.grad = self._memory[key]
+            memory = self.pieces.gradient_memory.setdefault(key[0], {})
+            if key[1] not in memory:
+                memory[key[1]] = torch.empty_like(values)
+            values.grad = memory[key[1]]
         return values.grad
 
     def clear(self) -> None:

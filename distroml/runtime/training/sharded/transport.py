@@ -143,6 +143,11 @@ class Transport:
                 torch.cuda.current_stream(self._device).synchronize()
         self.group.check()
 
+    def close(self) -> None:
+        """Give up its memory, whoever may still refer to it. Only once the group is closed."""
+        self._slots, self._headers, self._scratch = [], [], self._scratch.new_empty(0)
+        self._views.clear()
+
     def _has_slots_of(self, size_bytes: int) -> bool:
         if self._may_share and (not self._slots or len(self._slots[0][0]) < size_bytes):
             memory = share(self.group, HEADER_BYTES + 2 * size_bytes) or []

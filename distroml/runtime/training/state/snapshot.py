@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError, StoreError
+from distroml.host import own_memory
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Base
@@ -34,6 +35,7 @@ from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join, ShardAbandoned, ShardDurable, WorkerPlan
 from distroml.runtime.training.state.at_rest import from_store, to_store, with_model
 from distroml.runtime.training.state.module_names import fitted
+from distroml.runtime.training.state.spilled import IN_MEMORY_BYTES, spilled, split_at
 from distroml.runtime.training.state.stored_pieces import stored_pieces
 from distroml.runtime.training.state.tensor_bytes import (
     as_tensor,
@@ -46,6 +48,8 @@ from distroml.runtime.training.state.train_state import StateBlob
 
 MAX_TOLD = 5
 """Differing tensors that an error names."""
+BUFFER_SHARE = 1 / 6
+"""Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
 
 
 class Checkpointer:
@@ -82,10 +86,15 @@ class Checkpointer:
         """Whether the slowness of the latest shard has been reported."""
         self._begun_step = self._save_request = 0
         """The step and save request of the latest shard."""
+        self._room_bytes: int | None = None
+        """What the buffer may take; found out once it is needed."""
 
     def join(self, join: Join) -> None:
         """Save for this rank of this generation from now on; what is under way is finished as it was begun."""
         spec = self._plan.spec
+        if self._identity is not None and self._identity.world_size != join.world_size:
+            self._writer.drop_buffer()  # its share and its memory are others now
+            self._room_bytes = None
         self._identity = ShardIdentity(
             job_id=self._plan.job_id,
             run_id=self._plan.run_id,
@@ -116,7 +125,16 @@ class Checkpointer:
         me = self._identity
         assert me is not None
         to_store(blob)
-        self._writer.make_room(buffer_bytes(_shard_of(me, blob, pieces).tensors))
+        in_memory, _ = self._split(_shard_of(me, blob, pieces).tensors)
+        self._writer.make_room(buffer_bytes(in_memory))
+
+    def _split(self, tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Those that are copied into the buffer, and those that it has no room for."""
+        if buffer_bytes(tensors) <= IN_MEMORY_BYTES:
+            return tensors, {}
+        if self._room_bytes is None:
+            self._room_bytes = max(IN_MEMORY_BYTES, int(BUFFER_SHARE * own_memory.private_bytes()))
+        return split_at(tensors, self._room_bytes)
 
     def save(
         self,
@@ -125,6 +143,7 @@ class Checkpointer:
         cursor: DataCursor,
         save_request: int = 0,
         pieces: Sequence[StateBlob] = (),
+        is_finite: Callable[[TensorBytes], bool] | None = None,
     ) -> None:
         """Copy this rank's share and write it in the background.
 
@@ -142,9 +161,14 @@ class Checkpointer:
         self._newest = self._begun_step = step
         self._told_late, self._save_request = False, save_request
         shard = _shard_of(me, blob, pieces)
-        copies = copy_into(self._writer.buffer(buffer_bytes(shard.tensors)), shard.tensors)
+        in_memory, others = self._split(shard.tensors)
+        on_disk = spilled(others)
+        buffered = copy_into(self._writer.buffer(buffer_bytes(in_memory)), in_memory)
+        by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
+        copies = [by_name[name] for name in shard.tensors]
         values = _frozen(blob) if me.rank == 0 else None
-        self._writer.write(me, step, cursor, copies, values, shard.regions if pieces else None)
+        regions = shard.regions if pieces else None
+        self._writer.write(me, step, cursor, copies, values, regions, is_finite, on_disk.page_out)
 
     def leave_out(self, step: int) -> None:
         """Report that this step is not saved because this rank is still writing; once per slow
@@ -166,11 +190,12 @@ class Checkpointer:
         cursor: DataCursor,
         save_request: int = 0,
         pieces: Sequence[StateBlob] = (),
+        is_finite: Callable[[TensorBytes], bool] | None = None,
     ) -> int | None:
         """Save like ``save`` and wait. Returns the step if this rank's shard of it is durable, else
         None."""
         self._writer.wait()
-        self.save(blob, step, cursor, save_request, pieces)
+        self.save(blob, step, cursor, save_request, pieces, is_finite)
         self._writer.wait()
         assert self._identity is not None
         durable = self._writer.durable == (self._identity.generation, step)

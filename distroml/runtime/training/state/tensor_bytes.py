@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -109,6 +111,12 @@ def oddity(tensor: Tensor) -> str:
     return "on the device 'meta'" if tensor.is_meta else ""
 
 
+def is_storable(tensor: Tensor) -> bool:
+    """Whether its bytes, in the usual order, make the same tensor again."""
+    is_plain = not (oddity(tensor) or tensor.is_conj() or tensor.is_neg())
+    return is_plain and tensor.dtype in _NAMES
+
+
 def tensor_view(tensor: Tensor) -> memoryview:
     """The bytes of a tensor, row by row; without a copy where it is contiguous and on the CPU."""
     return memoryview(flat_bytes(tensor.detach().cpu()).numpy())
@@ -127,13 +135,23 @@ def buffer_bytes(tensors: dict[str, Tensor]) -> int:
 
 def copy_into(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
     """Copy ``tensors`` into ``buffer`` one after the other, and return views of the copies."""
-    copies, at = [], 0
-    for name, tensor in tensors.items():
-        place = buffer[at : at + tensor.nbytes]
-        _copy(tensor.detach(), place)
-        copies.append(TensorBytes(name, dtype_name(tensor.dtype), tuple(tensor.shape), place))
-        at += _aligned(tensor.nbytes)
+    copies = views_in(buffer, tensors)
+    for tensor, copy in zip(tensors.values(), copies, strict=True):
+        _copy(tensor.detach(), copy.data)
     return copies
+
+
+def offsets_of(tensors: dict[str, Tensor]) -> list[int]:
+    """Where each begins in a buffer."""
+    return list(accumulate((_aligned(one.nbytes) for one in tensors.values()), initial=0))[:-1]
+
+
+def views_in(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
+    """Their places in ``buffer``."""
+    return [
+        TensorBytes(name, dtype_name(one.dtype), tuple(one.shape), buffer[at : at + one.nbytes])
+        for at, (name, one) in zip(offsets_of(tensors), tensors.items(), strict=True)
+    ]
 
 
 def _copy(tensor: Tensor, place: memoryview) -> None:

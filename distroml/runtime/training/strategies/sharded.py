@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -20,6 +20,7 @@ from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.optimizer_watch import parameters_of
+from distroml.runtime.training.pieces.vote import OnDisk, all_will_update, copy_of, put_aside
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.sharded.cutting import Cut
 from distroml.runtime.training.sharded.guards import ShardedGradient, WeightGuard
@@ -29,6 +30,7 @@ from distroml.runtime.training.sharded.sums import Sums
 from distroml.runtime.training.sharded.transport import Transport
 from distroml.runtime.training.sharded.weights import Weights
 from distroml.runtime.training.state.first_weights import first_weights
+from distroml.runtime.training.state.hollow import hollow, is_hollow
 from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
@@ -65,6 +67,10 @@ class ShardedStrategy(Strategy, ABC):
         self._waiting: set[str] = set()
         """Parameters with a sharded gradient that no optimizer has used."""
         self._may_update = False
+        self._generation = ExitStack()
+        """What ends with the present generation."""
+        self.has_first_weights = True
+        """Whether ``initial`` can make pieces."""
 
     # --- for subclasses ----------------------------------------------------------------------------------------
 
@@ -79,14 +85,10 @@ class ShardedStrategy(Strategy, ABC):
             used: the parameters that have one, if all ranks know that already.
             on_buddies: whether all holders have them, not only the owners.
         """
-        sums, scale = self.sums, self._step[0].loss_scale
+        sums = self.sums
         sums.used = sums.find_used() if used is None else used
         if not on_buddies:
             sums.send_to_buddies()
-        if scale is not None:
-            sums.divide(scale.scale)
-        if scale or self.has_own_step or self.spec.hyperparameters.clip_norm is not None:
-            sums.measure()
 
     @contextmanager
     def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
@@ -116,12 +118,25 @@ class ShardedStrategy(Strategy, ABC):
         super().join(seat)
         compression = self.spec.compression if seat.shards.count > 1 else Compression()
         self.transport = Transport(seat.group, self.adapter.device)
+        self._generation.callback(self.transport.close)
         self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
         self._weights = Weights(self.pieces, self.transport, seat.layout)
 
     def begin(self, run: Run) -> None:
         if not self.has_whole_gradients:
             self._waiting, run.state.gradients = run.state.gradients.keys() & self.pieces.cut, {}
+
+    def leave(self) -> None:
+        self._generation.close()
+
+    def drop_first_weights(self) -> None:
+        """Free the weights that the model was built with, to make room for pieces from elsewhere."""
+        if self.keeps_whole_model:
+            return
+        for parameter in self.pieces.parameters.values():
+            if not is_hollow(parameter):
+                hollow(parameter, self.adapter.device)
+                self.has_first_weights = False
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
@@ -158,6 +173,9 @@ class ShardedStrategy(Strategy, ABC):
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
         self._pieces_of(state).take(pieces)
+        on_disk = {piece: one for piece, one in pieces.items() if isinstance(one, OnDisk)}
+        if on_disk:  # only now that the newer version has made room for them
+            self.pieces.take({**pieces, **{at: copy_of(one) for at, one in on_disk.items()}})
 
     def before_saving(self, state: TrainState) -> None:
         self._pieces_of(state).share_plain_slots(self.seat.group)
@@ -188,6 +206,18 @@ class ShardedStrategy(Strategy, ABC):
     def begin_step(self) -> None:
         self._mark_gradients(self._waiting)  # a step may clear them, but not add to them
 
+    def normalize(self, parameters: Iterable[nn.Parameter], excess: float) -> None:
+        if self.has_whole_gradients:
+            super().normalize(parameters, excess)
+            return
+        sums, scale = self.sums, self._step[0].loss_scale
+        if excess != 1:
+            sums.divide(excess)
+        if scale is not None:
+            sums.divide(scale.scale)
+        if scale or self.has_own_step or self.spec.hyperparameters.clip_norm is not None:
+            sums.measure()
+
     def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
         if self.has_whole_gradients:
             super().scale_down(parameters, scale)
@@ -206,12 +236,14 @@ class ShardedStrategy(Strategy, ABC):
         self._protect_weights()
 
     def vote(self, state: TrainState) -> None:
+        """The update changes pieces in place; see ``pieces.vote``."""
         if self._step[1].has_mixed:
             raise DistroMLError(
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
                 + self.for_whole_weights
             )
-        super().vote(state)
+        if not all_will_update(self.seat.group):
+            self.kept.setdefault(state.step, {}).update(put_aside(self.give(state)))
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         if self.has_whole_gradients:

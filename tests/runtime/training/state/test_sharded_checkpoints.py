@@ -23,6 +23,7 @@ from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.training.pieces.digest import gathered_digest
+from distroml.runtime.training.state import snapshot, spilled
 from distroml.runtime.training.state.digest import state_digest
 from distroml.runtime.training.state.snapshot import (
     Checkpointer,
@@ -280,3 +281,27 @@ def test_a_rank_that_has_drifted_gets_another_digest() -> None:
 def test_there_is_no_digest_without_all_pieces() -> None:
     with pytest.raises(DistroMLError, match=r"tensor 'model\.weight' lacks"):
         run_ranks(1, lambda group: gathered_digest(group, COMMON, [piece_of("rows", 0)]))
+
+
+@pytest.mark.parametrize("disk", ["has room", "is full", "is gone"])
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_what_the_buffer_has_no_room_for_is_saved_all_the_same(
+    store: FileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compression: str, disk: str
+) -> None:
+    own_bytes, taken = 30_000, []
+
+    def allocate(size_bytes: int) -> memoryview:
+        taken.append(size_bytes)
+        return memoryview(bytearray(size_bytes))
+
+    monkeypatch.setattr(snapshot, "IN_MEMORY_BYTES", 0)
+    monkeypatch.setattr(snapshot.own_memory, "private_bytes", lambda: own_bytes)
+    monkeypatch.setattr("distroml.runtime.checkpoint.writer.allocate", allocate)
+    monkeypatch.setattr(spilled, "allocate", allocate)
+    monkeypatch.setattr(spilled, "_directory", str(tmp_path / ("gone" * (disk == "is gone"))))
+    if disk == "is full":
+        monkeypatch.setattr(spilled, "MAX_SHARE_OF_FREE", 0)
+    owned = [[piece_of("columns", number) for number in range(PIECES)]]
+    checkpoint = saved(store, owned, compression=compression)
+    assert (sum(taken) <= own_bytes / 4) == (disk == "has room")
+    assert_same(read_checkpoint(store, checkpoint)[1].tensors, WHOLE.tensors)
