@@ -137,6 +137,7 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
         changes["declares"] = job.declares or "loss_count"
     if job.loss == "mixed":
         changes["declares"] = ""  # no one count is right
+        changes["targets"] = job.targets.replace("few", "uneven")
     if job.loss == "all_positions" and job.shape != "pairs":
         changes["loss"] = "per_text"  # it would depend on the padding
     if job.optimizer == "two":

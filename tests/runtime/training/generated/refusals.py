@@ -33,6 +33,21 @@ def _reads_weights(job: Job) -> bool:
 
 REFUSALS = (
     Refusal(
+        "a loss of two different means",
+        "The loss is not one mean",
+        lambda job: job.loss == "mixed",
+    ),
+    Refusal(
+        "a loss whose count cannot be read",
+        "The loss is not one mean",
+        lambda job: job.loss in ("reciprocal", "mean_by_mean", "nanmean") and not job.declares,
+    ),
+    Refusal(
+        "an optimizer of torch that is not elementwise, in slices",
+        "Adafactor needs whole parameters",
+        _under("tensor", "hybrid", has=lambda job: job.optimizer == "adafactor"),
+    ),
+    Refusal(
         "a loader's batch cannot be cut",
         "accumulate cuts a batch",
         lambda job: job.source == "batches" and job.accumulate > 1 and job.shape != "pairs",
@@ -54,7 +69,7 @@ REFUSALS = (
     ),
     Refusal(
         "weights are used after the update",
-        "uses the parameter .* after dist.backward",
+        "uses the parameter .* after (dist.backward|optimizer.step)",
         _under(*SHARDED, SERVER, has=_uses_updated_weights),
     ),
     Refusal(
