@@ -126,6 +126,13 @@ class Adapter(distroml.FrameworkAdapter):
             measured = super().evaluate(state, dist)
             return measured | {"second": program.measure_second(JOB, self.second)}
 
+    if (
+        JOB.scheduler == "by_hand"
+    ):  # the runtime leaves the scheduler to an adapter that has this call
+
+        def schedule(self, state: Any) -> None:
+            state.scheduler.step()
+
     if NEEDS_STEP:
 
         def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
@@ -143,6 +150,6 @@ class Adapter(distroml.FrameworkAdapter):
             for optimizer in program.listed(state.optimizer):
                 optimizer.step()
             if JOB.scheduler == "by_hand":
-                state.scheduler.step()
+                self.schedule(state)
             program.after_update(JOB, state.model, self.second)
             return state, {}

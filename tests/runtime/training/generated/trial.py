@@ -87,7 +87,7 @@ def _judged(agent: AgentStub, job: Job, start: str) -> Verdict:
                 job, "fault", f"disturbed: {_without_names(ended.args[0])}", ended.args[1]
             )
         if disturbed.digest != calm.digest:
-            differences = _differences(job, _result(agent, disturbed), found)
+            differences = _differences(job, found, _result(agent, disturbed))
             return Verdict(job, "fault", "disturbed: other bits", "\n".join(differences))
     return Verdict(job, "right", oracle)
 
