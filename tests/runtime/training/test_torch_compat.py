@@ -45,8 +45,13 @@ NOT_OF_TORCH = {
     },
     "runtime/training/mesh/dry_run.py": {"_like"},
     "runtime/training/mesh/sliced.py": {"tensors[0]._each"},
+    "runtime/training/state/library_init.py": {"owner._init_weights"},
+    "runtime/training/state/pretrained/hugging_face.py": {
+        "_weight_conversions",
+        "model._adjust_missing_and_unexpected_keys",
+    },
 }
-"""Members of DistroML's own classes, and ends of words."""
+"""Members of DistroML's own classes and of those of transformers, and ends of words."""
 IN_SCRIPTS = "runtime/script/inside/"
 
 

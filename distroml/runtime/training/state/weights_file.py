@@ -67,7 +67,7 @@ def untie(model: nn.Module, file: str) -> None:
     path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
     scopes = tuple(outline.prefixes[one] for one in outline.transformers)
     with suppress(InvalidSpec):
-        if (adapter_file := adapter_at(path)) is not None:
+        if (adapter_file := adapter_at(path, model)) is not None:
             path = SavedAdapter(outline, adapter_file).base() or path
         for first, name in _not_tied(outline.own, placed(outline, path)):
             tied, holder = outline.own[name], outline.holder(name)
@@ -96,8 +96,7 @@ class _Weights(Mapping[str, Any]):
 
 def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
     path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
-    adapter_file = adapter_at(path)
-    if adapter_file is None or (is_first() and path.is_dir()):
+    if (adapter_file := adapter_at(path, model)) is None:
         values, notes = _of_model(outline, path, writes=writes)
     else:
         adapter = SavedAdapter(outline, adapter_file)
@@ -110,6 +109,7 @@ def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
             notes.insert(0, f"the base is that of {base}")
         values |= adapter.load(writes=writes)
     new = [name for name in _lacking(outline, values) if not name.endswith("num_batches_tracked")]
+    new += [name for name, one in model.named_parameters() if nn.parameter.is_lazy(one)]
     notes += _listed("not from the file, so as the model initializes them", new)
     if _told.get(model) != notes:
         _told[model] = notes
@@ -135,15 +135,17 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
             del mapped[name]  # the loader would cast it
     load = partial(outline.model.load_state_dict, mapped, strict=False)
     loaded = watched(outline.model, own, load, writes=writes)
+    if not loaded.has_reported:  # the model has a load_state_dict that does without torch's
+        loaded.missing, loaded.unexpected = set(own) - set(loaded.copied), set(mapped) - set(own)
     if loaded.errors:
         raise unfit(path, loaded.errors)
     values, found = _compared(outline, given, loaded)
     if wrong := Verdict(outline, given.roots, found).wrong():
         names = dict.fromkeys([*wrong, *found.unexpected, *found.mismatched, *found.missing])
         raise unfit(path, [_in_words(name, own, given, found) for name in names])
-    for first, name in () if is_first() else _not_tied(own, given):
-        names = f"{given.origins[first]} and {given.origins[name]}"
-        raise unfit(path, [f"{names} differ in the file, and are one tensor here"])
+    if not is_first() and (pair := next(_not_tied(own, given), None)):
+        both = " and ".join(given.origins[name] for name in pair)
+        raise unfit(path, [f"{both} differ in the file, and are one tensor here"])
     values |= _derived(outline, values, path)
     if writes:
         with torch.no_grad():
@@ -151,7 +153,8 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
                 if isinstance(value, Computed) and has_memory(own[name]):
                     own[name].copy_(value.make())
     notes = [f"the state_dict is {given.key} of the file"] if given.key else []
-    notes += [f"the file is for '{root[:-1]}' of the model" for root in given.roots if root]
+    parts = (root for root in given.roots if not all(name.startswith(root) for name in own))
+    notes += [f"the file is for '{root[:-1]}' of the model" for root in parts]
     notes += [_in_words(name, own, given, found) for name in found.mismatched]
     unused = {given.origins.get(name, name) for name in loaded.unexpected}
     return values, notes + _listed("not used", sorted(map(str, unused)))
@@ -175,9 +178,8 @@ def _compared(
     }
     for name in renamed.keys() - loaded.mismatched.keys():
         mismatched.pop(name, None)  # a hook has made it fit
-    withheld = {
-        name for name in loaded.missing if isinstance(offered.get(name), Tensor)
-    }  # by a hook
+    # A hook may take a tensor out of what the loader is given.
+    withheld = {name for name in loaded.missing if isinstance(offered.get(name), Tensor)}
     withheld |= mismatched.keys()
     values = {name: one for name, one in offered.items() if name not in withheld}
     values |= {name: one for name, one in renamed.items() if name not in mismatched}

@@ -35,7 +35,9 @@ class Outline:
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        self.own: dict[str, Any] = model.state_dict(keep_vars=True)
+        entries = model.state_dict(keep_vars=True).items()
+        self.own = {name: one for name, one in entries if not nn.parameter.is_lazy(one)}
+        """Without the tensors of lazy modules, which their loader makes."""
         self.modules: dict[str, nn.Module] = {}
         """By their own prefixes."""
         self.prefixes: dict[str, str] = {}

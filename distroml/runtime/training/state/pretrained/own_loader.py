@@ -35,6 +35,8 @@ class Loaded:
     mismatched: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """With their shapes in the file."""
     errors: list[str] = field(default_factory=list)
+    has_reported: bool = False
+    """Whether it has said what is missing and unexpected."""
 
 
 def has_memory(tensor: Tensor) -> bool:
@@ -66,6 +68,7 @@ def watched(
             _note_errors(loaded, str(error).split("\n\t")[1:] or [first_line(error)])
     finally:
         handle.remove()
+    loaded.has_reported = bool(reports)
     for report in reports:
         loaded.missing |= {name.replace(CHECKPOINTED, "") for name in report.missing_keys}
         loaded.unexpected |= {name.replace(CHECKPOINTED, "") for name in report.unexpected_keys}

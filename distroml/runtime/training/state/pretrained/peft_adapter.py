@@ -7,6 +7,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
+from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.state.pretrained import hugging_face, lora
 from distroml.runtime.training.state.pretrained.outline import Outline
 from distroml.runtime.training.state.pretrained.own_loader import Loaded, has_memory, watched
@@ -59,8 +62,9 @@ class SavedAdapter:
         if is_loaded and all(map(has_memory, self._model.parameters())):
             return None
         name = str(self._config.get("base_model_name_or_path") or "")
-        if name and (folder / name).exists():
-            return folder / name
+        for path in (folder / name, Path(name).expanduser()):
+            if name and path.exists():
+                return path
         try:
             download = import_module("huggingface_hub").hf_hub_download
             revision = self._config.get("revision")
@@ -103,8 +107,11 @@ class SavedAdapter:
         ]
 
 
-def adapter_at(path: Path) -> Path | None:
-    """The file of the adapter that ``path`` is, or has."""
+def adapter_at(path: Path, model: nn.Module) -> Path | None:
+    """The file of the adapter that ``path`` is, or has. A model without peft takes the whole weights that are beside it."""
+    has_use = any(map(lora.is_tuned, model.modules())) and not is_first()
+    if not has_use and path.is_dir() and weights_in(path) is not None:
+        return None
     files = [path / name for name in FILES] if path.is_dir() else [path]
     found = (one for one in files if one.name in FILES and (one.exists() or one.is_symlink()))
     file = next(found, None)

@@ -56,7 +56,7 @@ def placed(outline: Outline, path: Path) -> Placed:
     most = (-1, -1)
     for one in _placings(outline, state_dicts(path), is_saved=is_saved):
         score = _score(outline, one)
-        if score[0] == len(outline.own) and not one.key:
+        if 0 < score[0] == len(outline.own) and not one.key:
             return one
         if score > most:
             best, most = [one], score
@@ -165,7 +165,7 @@ def _versions(
 ) -> dict[str, Any]:
     """The versions of the file's modules, by the paths of the model's."""
     versions = {_prefix(path): one for path, one in saved.items()}
-    found = {}
+    found: dict[str, Any] = {}
     for name, origin in origins.items():
         mine, theirs = (prefixes_of(_unwrapped(str(one)))[::-1] for one in (name, origin))
         found |= {

@@ -181,6 +181,24 @@ def test_hooks_may_resize_and_see_the_loaded_weights(tmp_path: Path) -> None:
         assert "its loader changes embed.weight by mul_" in refusal(build(halve), file)
 
 
+def test_lazy_modules_take_their_shapes_from_the_file(tmp_path: Path, log: list[str]) -> None:
+    theirs, model = mlp(4, 8, 3), nn.Sequential(nn.LazyLinear(8), nn.Linear(8, 3), nn.LazyLinear(2))
+    load_weights(model, str(saved(theirs, tmp_path)))
+    assert_same(model[:2], theirs)
+    assert named(log, "not from the file") == {"2.weight", "2.bias"}
+
+
+def test_a_loader_that_reports_nothing_does_not_hide_a_wrong_file(tmp_path: Path) -> None:
+    def copy_what_fits(state: Any, strict: bool) -> None:
+        for name in state.keys() & model.state_dict().keys():
+            model.state_dict()[name].copy_(state[name])
+
+    (model := net()).load_state_dict = copy_what_fits
+    assert "blocks.1.up.weight is only in this" in refusal(model, saved(net(1), tmp_path))
+    load_weights(model, str(saved(theirs := net(), tmp_path)))
+    assert_same(model, theirs)
+
+
 # --- LoRA by hand ----------------------------------------------------------------------------------------------------
 
 
