@@ -23,7 +23,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, R
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn, take_stop
-from distroml.runtime.training.finiteness import scales_loss
+from distroml.runtime.training.finiteness import finite_check, scales_loss
 from distroml.runtime.training.group.device import gpu_uuid
 from distroml.runtime.training.learning_rate import lr_metric
 from distroml.runtime.training.measuring import measuring
@@ -130,6 +130,7 @@ class Training:
             self.source.cursor(self.state.step),
             self.answered,
             pieces=self.strategy.owned(self.state),
+            is_finite=finite_check(self.state, self.run.course.losses),
         )
 
     def position(self, *, evaluating: bool = False) -> Position:
@@ -344,6 +345,7 @@ class Training:
 
     def _begin(self) -> None:
         """Take up what earlier generations have left: copies that differ, and a loss that was not finite."""
+        self.dist.rounds_alike = not self.replicas.drift
         with self._taking_long() if self.replicas.have_drifted else nullcontext():
             self.replicas.begin(self.strategy, self.run)
         if (step := self.run.course.losses.first_step) is not None:
@@ -420,7 +422,8 @@ class Training:
             self.strategy.before_saving(self.state)
             blob, cursor = self._to_save(), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
-            self.checkpointer.save(blob, step, cursor, self.answered, pieces=pieces)
+            is_finite = finite_check(self.state, self.run.course.losses)
+            self.checkpointer.save(blob, step, cursor, self.answered, pieces, is_finite)
         elif busy:
             self.checkpointer.leave_out(step)
 
