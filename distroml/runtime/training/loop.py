@@ -105,6 +105,7 @@ class Training:
         """Train until the run ends and return 0, or return the flags that stopped it earlier."""
         if scheduling.calls_step(self.adapter, self.state.scheduler):
             self.run.course.schedules_itself = True
+        self.dist.count_units = self.run.course.count_units
         self._begin()
         self._catch_up()
         flags = self.wishes

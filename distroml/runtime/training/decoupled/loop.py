@@ -132,6 +132,8 @@ class DecoupledTraining(Training):
             batch.ends_epoch,
             stop,
             batch.data_wait_s,
+            totals.counted,
+            totals.sample,
         )
 
     def _end(self, tentative: Tentative) -> None:
