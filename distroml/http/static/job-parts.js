@@ -228,6 +228,10 @@ export function result(job) {
   const state = [
     ["State digest", digest],
     ["Final checkpoint", step === null ? "none" : `step ${count(step)}`],
+    ...(job.result.platforms ?? []).map((one) => [
+      `Steps ${count(one.first_step)} to ${count(one.last_step)}`,
+      [one.gpu, `${one.processor} (${one.instructions})`, `torch ${one.torch}`, `threads: ${one.threads}`].filter(Boolean).join(", "),
+    ]),
   ];
   const metrics = Object.entries(metricsOf(job.result)).map(([name, value]) => [name, figure(value)]);
   const rows = [...(job.spec.script ? [] : state), ["Duration", duration(seconds)], ...metrics];

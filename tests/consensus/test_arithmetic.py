@@ -1,0 +1,45 @@
+"""A job's arithmetic is fixed by its first generation, and its workers are told."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from distroml import commands as c
+from distroml.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
+from distroml.consensus.state import decode_state, encode_state
+from distroml.model import FIRST_ARITHMETIC, Job
+from distroml.runtime.agent.assignment import SupervisorSettings, worker_plan
+from tests.builders import Log, fail, form, members, node, running, submit
+
+
+def planned(log: Log) -> int:
+    """What a worker is told by a node that has started from a snapshot."""
+    job: Job = decode_state(encode_state(log.state)).jobs["job-1"]
+    settings = SupervisorSettings(
+        node="a", incarnation=1, host="", data_dir=Path(), store_dir=Path()
+    )
+    return worker_plan(job, 1, None, settings, Path("control")).arithmetic
+
+
+@pytest.mark.parametrize("submitted_at", [8, 9])
+def test_a_job_that_begins_at_level_9_has_the_second(submitted_at: int) -> None:
+    log = Log(level=submitted_at)
+    for command in (node("a", slots=2), submit(), c.RaiseLevel(level=9)):
+        log.ok(command)
+    log.ok(form("job-1", 1, members("a", "a")))
+    assert planned(log) == 2
+
+
+@pytest.mark.parametrize("interruption", ["failure", "pause"])
+def test_a_job_that_began_before_keeps_the_first(interruption: str) -> None:
+    log = running(Log(level=8))
+    assert planned(log) == FIRST_ARITHMETIC
+    if interruption == "pause":
+        log.ok(PauseJob(job_id="job-1"))
+        log.ok(ReleaseSlots(job_id="job-1", generation=1, step=0, ran_s=1.0, kept=""))
+    log.ok(c.RaiseLevel(level=9))
+    log.ok(ResumeJob(job_id="job-1") if interruption == "pause" else fail("job-1", 1))
+    log.ok(form("job-1", 2, members("a", "b")))
+    assert planned(log) == FIRST_ARITHMETIC
