@@ -80,6 +80,8 @@ def draw(seed: int) -> Job:
         second=dice.among(program.SECONDS, 0.18),
         steps=dice.among((4, 5)),
     )
+    if "lora" in job.layers and dice.chance(0.5):
+        job = replace(job, file="base")
     return _disturbed(dice, _made_sound(dice, job))
 
 
@@ -140,6 +142,8 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
         changes["targets"] = job.targets.replace("few", "uneven")
     if job.loss == "all_positions" and job.shape != "pairs":
         changes["loss"] = "per_text"  # it would depend on the padding
+    if job.file == "other_head" and "tied" in job.traits:
+        changes["file"] = "no_head"
     if job.optimizer == "two":
         changes["groups"] = "one"
     if job.optimizer in optimizers.WITHOUT_RATE:
