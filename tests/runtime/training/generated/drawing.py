@@ -144,6 +144,10 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
         changes["loss"] = "per_text"  # it would depend on the padding
     if job.file == "other_head" and "tied" in job.traits:
         changes["file"] = "no_head"
+    if job.source in LOADERS and job.shape == "time_first":
+        changes["shape"] = "longest"  # a loader must have the samples in the first dimension
+    if job.source == "batches" and job.shape == "dict" and job.accumulate > 1:
+        changes["source"] = "sliced_batches"  # its table may by chance have a row for each sample
     if job.optimizer == "two":
         changes["groups"] = "one"
     if job.optimizer in optimizers.WITHOUT_RATE:

@@ -49,7 +49,7 @@ REFUSALS = (
     ),
     Refusal(
         "a loader's batch cannot be cut",
-        "accumulate cuts a batch",
+        "accumulate cuts the batches of this loader",
         lambda job: job.source == "batches" and job.accumulate > 1 and job.shape != "pairs",
     ),
     Refusal(
