@@ -40,8 +40,10 @@ from distroml.runtime.training.batches.indexed import Dataset, as_dataset
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.evaluation import evaluate
 from distroml.runtime.training.group.device import CPU
-from distroml.runtime.training.state import at_rest, first_weights
+from distroml.runtime.training.state import at_rest, meta_init
 from distroml.runtime.training.state.carried import Carried
+from distroml.runtime.training.state.derived_state import DerivedState
+from distroml.runtime.training.state.first_weights import first_weights_of
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.spec import JobSpec
@@ -65,7 +67,8 @@ class FrameworkAdapter:
     def build_model(self, spec: JobSpec) -> nn.Module:
         """A new model. Called with seeded generators; rank 0's initial weights reach all ranks.
 
-        One that is too large for a process is built ``with torch.device("meta")``; see ``init_module``.
+        One that is too large for a process is built ``with torch.device("meta")``; see ``init_module``. Copies of it that are
+        made here get its first weights; compute anything else from them in ``build_optimizer``.
         """
         raise NotImplementedError(_missing(self, "build_model(self, spec)"))
 
@@ -141,7 +144,7 @@ class FrameworkAdapter:
         What constructors did to such tensors is lost. One module at a time has memory; this is called for it, and then
         for each module around it.
         """
-        first_weights.reset(module)
+        meta_init.reset(module)
 
     def fsdp_units(self, model: nn.Module) -> Iterable[nn.Module] | None:
         """The modules whose parameters ``fsdp`` gathers when they are called and frees afterwards; all others are gathered
@@ -260,12 +263,16 @@ class FrameworkAdapter:
 
     def new_state(self) -> TrainState:
         """A state that has completed no step."""
-        model = first_weights.placed(self, self.build_model(self.spec))
-        optimizer = self.build_optimizer(self.spec, model)
-        scheduler = self.build_scheduler(self.spec, optimizer)
+        first = first_weights_of(self)
+        model = first.build_model()
+        with first.readable(for_good=True):
+            optimizer = self.build_optimizer(self.spec, model)
+            scheduler = self.build_scheduler(self.spec, optimizer)
         self._carried.watch()
         scale = LossScale() if self.spec.precision == "fp16" else None
-        return TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)
+        state = TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)
+        first.derived = DerivedState(self, first, self._carried, state)
+        return state
 
     def serialize_state(self, state: TrainState) -> StateBlob:
         """Tensors ``model.<name>`` and ``optimizer.<parameter>.<slot>``; hyperparameters and scheduler as values."""

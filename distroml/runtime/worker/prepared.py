@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -20,6 +21,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_d
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.builtin import load_adapter
+from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device import prepare_device
 from distroml.runtime.training.group.launched import is_adapter
 from distroml.runtime.training.job_data import (
@@ -29,6 +31,7 @@ from distroml.runtime.training.job_data import (
     transformed,
 )
 from distroml.runtime.training.run import Run
+from distroml.runtime.training.state.first_weights import OtherWeights, first_weights_of
 from distroml.runtime.training.state.own_generators import generators_of_module
 from distroml.runtime.training.state.seeding import (
     keep_generators,
@@ -90,8 +93,28 @@ class Prepared:
         is_registered = any(isinstance(one, Registered) for one in parts)
         return has_loaders or is_registered or bool(self.plan.datasets)
 
+    def take_first_weights(self, of_job: OtherWeights | None) -> bool:
+        """Take note of what the next generation begins with. False: it is too late, and the process must prepare again."""
+        if self.run is not None:
+            return True
+        first = first_weights_of(self.adapter)
+        first.of_job = of_job
+        return of_job is None or not first.has_missed
 
-def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
+    def set_up(self, dist: Dist) -> None:
+        """Call the adapter's ``set_up``."""
+        derived = first_weights_of(self.adapter).derived
+        is_own = getattr(self.adapter.set_up, "__func__", None) is not FrameworkAdapter.set_up
+        around: AbstractContextManager[None] = nullcontext()
+        if derived is not None and is_own:
+            around = derived.first_set_up() if self.run is None else derived.later_set_up()
+        with around:
+            self.adapter.set_up(dist)
+
+
+def prepare(
+    plan: WorkerPlan, tell: Callable[[], None], of_job: OtherWeights | None = None
+) -> Prepared:
     """Load the user's code, its data and its model; everything slow that needs no other rank.
 
     All of it is seeded by the job's seed alone, so it comes out the same on each rank, whenever the rank prepares.
@@ -99,6 +122,7 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
 
     Args:
         tell: called once the process is under way.
+        of_job: the weights of ``init_from.weights_only``, if the run is known to begin with them.
     """
     tell()
     arithmetic.use(plan.arithmetic)
@@ -119,6 +143,7 @@ def prepare(plan: WorkerPlan, tell: Callable[[], None]) -> Prepared:
     keep_generators(dataset=dataset, holdout=holdout)
     strategy = strategy_of(adapter)
     seed_build(seed, "model")
+    first_weights_of(adapter).of_job = of_job
     fresh = strategy.new_state()
     keep_generators(adapter=adapter, model=fresh.model)
     return Prepared(

@@ -9,12 +9,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Callable
+from functools import partial
 
-from distroml.errors import CorruptCheckpoint
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.shard_file import SHARDED_FORMAT
-from distroml.runtime.checkpoint.stores.opening import LOCAL
 from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join
@@ -24,14 +23,19 @@ from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
 from distroml.runtime.training.pieces.state_transfer import Transfer, pack
 from distroml.runtime.training.pieces.transfer import gather_values
+from distroml.runtime.training.replicas import Replicas
+from distroml.runtime.training.rounding import this_platform
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.at_rest import model_sha256
+from distroml.runtime.training.state.first_weights import first_weights_of
+from distroml.runtime.training.state.former_names import renamed
 from distroml.runtime.training.state.snapshot import (
     check_same_model,
     model_of,
     read_checkpoint,
     read_weights,
 )
+from distroml.runtime.worker.first_checkpoint import supplied
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.standings import (
     NO_STATE,
@@ -66,6 +70,7 @@ class Settlement:
         """The flags requested by all ranks when they met."""
         self.is_source = False
         """Whether the state that all go on from was this rank's."""
+        self.replicas = Replicas()
 
     def settle(self, dataset: str, total_steps: int) -> str:
         """Give ``prepared`` the run that all ranks go on with.
@@ -92,6 +97,8 @@ class Settlement:
                 flags=self._flags() | BUSY * self.busy,
                 former=prepared.former,
                 code=digest_of(loaded().sources),
+                may_have_drifted=bool(prepared.run and prepared.run.course.may_have_drifted),
+                platform=this_platform(prepared.adapter.device),
             ),
         )
         if len({one.code for one in standings}) > 1:  # the ranks may still have the same modules
@@ -100,10 +107,22 @@ class Settlement:
                 group.barrier()
             check_same_code(sources, choose_source(standings, None) or 0, group.rank)
         check_agreement(standings)
+        self.replicas = Replicas(
+            [one.platform for one in standings if one.platform],
+            have_drifted=any(one.may_have_drifted for one in standings),
+        )
         for one in standings:
             self.wishes |= one.flags & ~BUSY
             self.any_busy |= bool(one.flags & BUSY)
-        return self._find_state(standings)
+        first, is_new = first_weights_of(prepared.adapter), prepared.run is None
+        has_begun = any(one.position != NO_STATE for one in standings)
+        if first.derived is not None and not has_begun and self._join.checkpoint is None:
+            first.derived.compare(lambda mine: gather_values(group, mine, int))
+        told = self._find_state(standings)
+        if first.derived is not None and is_new:
+            first.derived.check()
+        first.close()
+        return told
 
     def _model_sha256(self) -> bytes:
         prepared = self._prepared
@@ -186,24 +205,15 @@ class Settlement:
             transfer.attend()
 
     def _read(self, checkpoint: Checkpoint) -> None:
-        """Take the state of a checkpoint, whose files the agent has brought here where no store has them all."""
-        supply, check = self._link.supply, self._group.check
-        if self._prepared.plan.store_for(checkpoint.store) != LOCAL:
-            self._take_from(checkpoint)
-            return
-        supply.need(checkpoint, check=check)
-        try:
-            self._take_from(checkpoint)
-        except CorruptCheckpoint as error:
-            say(f"{error} Other nodes may have a good copy.")
-            supply.need(checkpoint, mend=True, check=check)
-            self._take_from(checkpoint)
+        """Take the state of a checkpoint."""
+        read = partial(self._take_from, checkpoint)
+        supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
 
     def _take_from(self, checkpoint: Checkpoint) -> None:
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         if self._join.weights_only:
             strategy, fresh = self._prepared.strategy, self._prepared.fresh
-            blob = read_weights(store, checkpoint, Run(fresh).blob(strategy))
+            blob = renamed(read_weights(store, checkpoint, Run(fresh).blob(strategy)))
             self._begin_run().take(strategy, blob, 0)
             return
         manifest, blob = read_checkpoint(store, checkpoint)
@@ -214,6 +224,7 @@ class Settlement:
         if is_own:
             check_unchanged(blob.values, manifest.step)
         else:
+            blob = renamed(blob)
             own = model_of(Run(self._prepared.fresh).blob(self._prepared.strategy))
             check_same_model(model_of(blob), own, checkpoint)
         run = self._begin_run()

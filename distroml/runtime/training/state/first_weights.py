@@ -1,61 +1,355 @@
-"""The weights that a run begins with, also of a model on the meta device, which no rank may have room for.
+"""The weights that a run begins with. They are in the model before anything is derived from them.
 
-Such a model is initialized one module at a time, on the CPU, with random numbers that are keyed by the module's name. So its
-first weights depend neither on the strategy nor on which rank makes which of them.
+The model is built first, so the weights of ``init_from`` come later, and the parameters of a model that no rank has room for
+stay hollow. Both are made up for at the moment when the user's code reads a weight; most never does. Copies that
+``build_model`` has made get the same weights as the model.
 """
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
+from torch.jit import ScriptModule
 
-from distroml.errors import DistroMLError
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.console import say
+from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.state.as_built import tensors_of
+from distroml.runtime.training.state.derived import Relations, kept_by, relations_of, weights_of
 from distroml.runtime.training.state.hollow import fill, hollow, is_hollow
-from distroml.runtime.training.state.module_names import plain_names
-from distroml.runtime.training.state.seeding import seed_all
-from distroml.runtime.training.state.weights_file import weights_for
-from distroml.runtime.training.torch_compat import (
-    RESET_PARAMETERS,
-    buffer_table,
-    parameter_table,
-    version_of,
+from distroml.runtime.training.state.meta_init import (
+    Initializer,
+    is_recomputed,
+    refuse_calls_on_meta,
+    refuse_loose_tensors,
 )
+from distroml.runtime.training.state.module_names import plain_names
+from distroml.runtime.training.state.origins import Origin, Origins, descendants, is_followed
+from distroml.runtime.training.state.weights_file import load_weights, weights_for
 
 if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
+    from distroml.runtime.training.state.derived_state import DerivedState
 
 CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
+OURS = "_distroml_"
+"""What the runtime's attributes of an adapter begin with."""
+OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
+"""Gives weights for a model by the names in its ``state_dict``, each read when it is asked for."""
 
 
-def placed(adapter: FrameworkAdapter, model: nn.Module) -> nn.Module:
-    """Make what ``build_model`` returned ready for ``build_optimizer``.
+class FirstWeights:
+    """Those of the model that an adapter has built last."""
 
-    Where the strategy cuts the model, only its buffers go to the device. Parameters wait on the host until they are cut, and
-    those of the meta device become hollow.
-    """
-    whole = adapter.spec.distributed.kind not in CUT_THE_MODEL
-    missing = {tensor for _, tensor in tensors_of(model) if tensor.is_meta}
-    if missing:
-        _refuse_loose_tensors(model)
-        later = set() if whole else missing & set(model.parameters())
-        for tensor, values in _initialized(adapter, model, missing - later):
-            fill(tensor, values.to(adapter.device))
-        for parameter in model.parameters():
-            if parameter in later:
-                hollow(parameter, adapter.device)
-    if whole:
-        return model.to(adapter.device)
-    for buffer in model.buffers():
-        fill(buffer, buffer.to(adapter.device))
-    return model
+    def __init__(self, adapter: FrameworkAdapter) -> None:
+        self._adapter = adapter
+        self.of_job: OtherWeights | None = None
+        """Those of ``init_from.weights_only``, while the run is to begin with them."""
+        self.derived: DerivedState | None = None
+        """Of the state that the process has built for the run, if ``FrameworkAdapter.new_state`` did that."""
+        self._forget(nn.Module())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the adapter, such as that of a loader's process, has no use for it."""
+        return type(None), ()
+
+    def _forget(self, model: nn.Module) -> None:
+        self.model, self.origins = model, Origins()
+        self.used: set[Origin] = set()
+        """The values of the model's tensors, and of their copies, that other tensors may depend on."""
+        self.has_missed = False
+        """Whether weights were used while this process could not have the right ones."""
+        self._relations, self._initializer = Relations(), Initializer(self._adapter, model, {})
+        self._given: Mapping[str, Any] | None = None
+        self._given_as: dict[Tensor, str] = {}
+        self._zeroed: set[Tensor] = set()
+        """Tensors of the meta device that wait for ``init_from``."""
+        self._has_tried = False
+        self._count: int | None = None
+        """Of the tensors in the file, once they are in the model for good."""
+
+    def close(self) -> None:
+        """The run has its state. Let go of files and notes."""
+        self.of_job = None
+        self._forget(nn.Module())
+
+    # --- building ----------------------------------------------------------------------------------------------
+
+    def build_model(self) -> nn.Module:
+        """What the adapter's ``build_model`` makes, ready for ``build_optimizer``.
+
+        Where the strategy cuts the model, only its buffers go to the device. Parameters wait on the host until they are cut, and
+        those of the meta device become hollow.
+        """
+        adapter, origins = self._adapter, Origins()
+        with nullcontext() if is_first() else origins:
+            model = adapter.build_model(adapter.spec)
+        self._forget(model)
+        self.origins = origins
+        if not is_first():
+            self._relations = relations_of(model, origins, adapter)
+            self._initializer = Initializer(adapter, model, self._relations.constants)
+        is_whole = adapter.spec.distributed.kind not in CUT_THE_MODEL
+        was_on_meta = self._leave_meta(is_whole)
+        if not is_first():
+            self._serve_copies()
+        if was_on_meta and not is_first():
+            beside = self.names(without=model.modules())
+            refuse_calls_on_meta({at: one for at, one in beside if isinstance(one, nn.Module)})
+        if is_whole:
+            return model.to(adapter.device)
+        for buffer in model.buffers():
+            fill(buffer, buffer.to(adapter.device))
+        return model
+
+    def _leave_meta(self, is_whole: bool) -> bool:
+        model, device = self.model, self._adapter.device
+        missing = {tensor for _, tensor in tensors_of(model) if tensor.is_meta}
+        if missing:
+            refuse_loose_tensors(model, self._relations.copies)
+            later = set() if is_whole else missing & set(model.parameters())
+            for tensor, values in self._values(missing - later):
+                fill(tensor, values.to(device))
+            for parameter in model.parameters():
+                if parameter in later:
+                    hollow(parameter, device)
+        return bool(missing)
+
+    def _serve_copies(self) -> None:
+        relations, own = self._relations, set(weights_of(self.model))
+        self.used = {one for some in relations.origins.values() for one in some}
+        listed = self._listed()
+        related = [one for one in (*relations.copies, *relations.computed) if one not in listed]
+        # What TorchScript does is not seen.
+        is_scripted = any(isinstance(one, ScriptModule) for one in self.model.modules())
+        if related or is_scripted or descendants(self.origins.as_numbers, self.used):
+            self._bring()
+            self._follow(set())
+            self.used |= {self.origins.of(one) for one in relations.copies if one not in own}
+
+    @contextmanager
+    def readable(self, *, for_good: bool) -> Iterator[None]:
+        """Meanwhile whatever reads a tensor of the model finds its first weights.
+
+        Args:
+            for_good: whether what is done to the weights meanwhile stays; else a file is loaded once more.
+        """
+        watched: dict[UntypedStorage, Tensor] = {}
+        for tensor in weights_of(self.model):
+            watched[tensor.untyped_storage()] = tensor
+
+        def before_use(tensors: list[Tensor]) -> None:
+            for one in tensors:
+                if (weight := watched.pop(one.untyped_storage(), None)) is not None:
+                    with torch.random.fork_rng(devices=[]):
+                        self._bring()
+                        if is_hollow(weight):
+                            fill(weight, self._value(weight).to(weight.device, copy=True))
+                    self.used.add(self.origins.of(weight))
+
+        count, self.origins.before_use = self._count, before_use
+        try:
+            with nullcontext() if is_first() else self.origins:
+                yield
+        finally:
+            self.origins.before_use = lambda tensors: None
+            self._count = self._count if for_good else count
+
+    def is_copy(self, tensor: Tensor) -> bool:
+        """Whether ``build_model`` made it as a copy of one of the model's."""
+        return tensor in self._relations.copies
+
+    def names(self, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
+        """What the adapter keeps, by the names that its code has for it."""
+        own = vars(self._adapter).items()
+        roots = {f"self.{name}": one for name, one in own if not name.startswith(OURS)}
+        return kept_by(roots, without=[self._adapter, *without])
+
+    # --- the weights of init_from ------------------------------------------------------------------------------
+
+    def load(self, model: nn.Module, file: str) -> int:
+        """Make the weights of ``file`` those that the run begins with, and count them.
+
+        Raises:
+            InvalidSpec: it cannot be read, does not fit, or has come too late.
+        """
+        if model is not self.model:  # the adapter has a ``new_state`` of its own
+            return load_weights(model, file)
+        count = self._load() if self._count is None else self._count
+        if self.has_missed:
+            raise InvalidSpec(
+                f"init_from.file: {file} could not be read yet when the optimizer or a copy of the model was made from the "
+                "weights. It must be there before the job starts.",
+                field="init_from.file",
+            )
+        return count
+
+    def _bring(self) -> None:
+        """The weights are about to be used. A process that cannot have them goes on, since it may be given a later state."""
+        start = self._adapter.spec.init_from
+        if start is None or self._has_tried:
+            return
+        self._has_tried = True
+        if start.weights_only and start.file is None and self.of_job is None:
+            self.has_missed = True
+            return
+        try:
+            self._open()
+        except InvalidSpec:
+            self.has_missed = True
+        else:
+            self._load()
+
+    def _open(self) -> Mapping[str, Any]:
+        """The weights that come from elsewhere. A job that goes on from another's step begins as that one did."""
+        if self._given is None:
+            start = self._adapter.spec.init_from
+            given: Mapping[str, Any] = {}
+            if start is not None and start.file is not None:
+                given = weights_for(self.model, start.file)
+            elif self.of_job is not None:
+                given = self.of_job(self.model)
+            listed = self.model.state_dict(keep_vars=True).items()
+            self._given_as = {
+                one: name for name, one in listed if name in given and isinstance(one, Tensor)
+            }
+            self._given = given
+        return self._given
+
+    def _load(self) -> int:
+        start, relations = self._adapter.spec.init_from, self._relations
+        assert start is not None
+        if start.file is not None or start.weights_only:
+            self._tell_of_twins()
+        changed: set[Tensor] = set()
+        if self._zeroed or relations.copies or relations.computed:
+            self._open()
+            self._check_derived()
+            changed = self._zeroed | self._given_as.keys()
+            lacking, self._zeroed = self._zeroed - self._given_as.keys(), set()
+            for tensor, values in self._values(lacking):
+                _put(tensor, values)
+        if start.file is not None:
+            self._count = load_weights(self.model, start.file)
+        else:
+            given = self._open()
+            for tensor, name in self._given_as.items():
+                if not is_hollow(tensor):
+                    _put(tensor, given[name])
+        self._follow(changed)
+        return self._count or 0
+
+    def _follow(self, changed: set[Tensor]) -> None:
+        """Give copies the values of their sources, where they have none or those have ``changed``."""
+        for tensor, (source, is_earlier) in self._relations.copies.items():
+            is_due = tensor.is_meta or source in changed
+            if not is_due or tensor in self._given_as or is_hollow(tensor):
+                continue
+            changed.add(tensor)
+            if is_earlier and source in self._given_as:
+                values = self._open()[self._given_as[source]]
+            else:
+                values = self._value(source)
+            if tensor.is_meta:
+                fill(tensor, values.detach().to(self._adapter.device, tensor.dtype, copy=True))
+            else:
+                _put(tensor, values)
+
+    def _check_derived(self) -> None:
+        """Raise, or say, what ``build_model`` has made of weights that are about to be replaced."""
+        relations = self._relations
+        replaced = {one for tensor in self._given_as for one in relations.origins.get(tensor, ())}
+        stale = descendants(set(relations.computed.values()), replaced)
+        found = {one for one, origin in relations.computed.items() if origin in stale}
+        found -= self._given_as.keys()
+        if not found:
+            return
+        plain, modules = plain_names(self.model), list(self.model.modules())
+        beside = [(at, one) for at, one in self.names(modules) if isinstance(one, Tensor)]
+        inside = [(f"'{plain(at)}'", one) for at, one in tensors_of(self.model)]
+        for name, tensor in (*inside, *beside):
+            if tensor in found and tensor not in self._zeroed:
+                raise InvalidSpec(
+                    f"build_model computes {name} from weights that init_from replaces afterwards. Compute it in "
+                    "build_optimizer, where the model has them.",
+                    field="init_from",
+                )
+        for path, module in self.model.named_modules():
+            for leaf, one in vars(module).items():
+                if isinstance(one, Tensor) and one in found and not is_recomputed(module, leaf):
+                    name = plain(f"{path}.{leaf}".lstrip("."))
+                    say(f"'{name}' stays as build_model computed it, before init_from was read.")
+
+    def _tell_of_twins(self) -> None:
+        """Name the models that equal this one without being known as its copies: their weights may be meant to stay."""
+        own = list(self.model.parameters())
+        for name, other in vars(self._adapter).items():
+            theirs = list(other.parameters()) if isinstance(other, nn.Module) else []
+            if own and len(theirs) == len(own) and all(map(self._is_twin, theirs, own)):
+                say(
+                    f"self.{name} has the weights that build_model gave the model, and keeps them. For those of init_from, "
+                    "make it by copy.deepcopy(model) in build_optimizer."
+                )
+
+    def _is_twin(self, other: Tensor, own: Tensor) -> bool:
+        if other is own or self.is_copy(other) or not (is_followed(other) and is_followed(own)):
+            return False
+        return other.device == own.device and torch.equal(other, own)
+
+    # --- values for tensors without any ------------------------------------------------------------------------
+
+    def of_hollow(self, parameters: Collection[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+        """Values for hollow parameters, one at a time."""
+        if parameters:
+            self._open()
+        return self._values(parameters)
+
+    def _value(self, tensor: Tensor) -> Tensor:
+        if not tensor.is_meta and not is_hollow(tensor):
+            return tensor.detach()
+        ((_, values),) = self._values([tensor])
+        return values
+
+    def _values(self, wanted: Collection[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+        left, copies = set(wanted), self._relations.copies
+        if self._given is not None:
+            for tensor in [one for one in self._given_as if one in left]:
+                left.remove(tensor)
+                yield tensor, self._given[self._given_as[tensor]].detach().to(tensor.dtype)
+        elif self._adapter.spec.init_from is not None:
+            for tensor in left & self._listed():
+                left.remove(tensor)
+                if tensor.is_meta:
+                    self._zeroed.add(tensor)
+                yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
+        yield from self._initializer.values(left - copies.keys(), self._may_stay_unset)
+        for tensor in [one for one in copies if one in left]:
+            yield tensor, self._value(copies[tensor].source).to(tensor.dtype, copy=True)
+
+    def _may_stay_unset(self, tensor: Tensor) -> bool:
+        """A job that goes on from another's step needs no first values for what the checkpoint has."""
+        start = self._adapter.spec.init_from
+        goes_on = start is not None and start.file is None and not start.weights_only
+        may = goes_on and tensor in self._listed()
+        self.has_missed |= may
+        return may
+
+    def _listed(self) -> set[Tensor]:
+        entries = self.model.state_dict(keep_vars=True).values()
+        return {one for one in entries if isinstance(one, Tensor)}
+
+
+def first_weights_of(adapter: FrameworkAdapter) -> FirstWeights:
+    """The one that belongs to an adapter."""
+    name = f"{OURS}first_weights"
+    found: FirstWeights = vars(adapter).get(name) or FirstWeights(adapter)
+    vars(adapter)[name] = found
+    return found
 
 
 def first_weights(
@@ -64,127 +358,8 @@ def first_weights(
     """The ``wanted`` parameters of a new model (None: all) with their values. Copy what is needed before the next one."""
     parameters = list(model.parameters() if wanted is None else wanted)
     yield from ((one, one.detach()) for one in parameters if not is_hollow(one))
-    missing: set[Tensor] = set(filter(is_hollow, parameters))
-    start = adapter.spec.init_from
-    if missing and start is not None and start.file is not None:
-        weights = weights_for(model, start.file)  # mapped: only what is copied is read
-        for name, parameter in model.named_parameters(remove_duplicate=False):
-            if parameter in missing and name in weights:
-                missing.remove(parameter)
-                yield parameter, weights[name].detach().to(parameter.dtype)
-    yield from _initialized(adapter, model, missing)
+    yield from first_weights_of(adapter).of_hollow(list(filter(is_hollow, parameters)))
 
 
-def reset(module: nn.Module) -> None:
-    """Initialize a module by its own method, under either of the names that torch's layers have for it."""
-    method = getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)
-    if method is not None:
-        method()
-
-
-def _initialized(
-    adapter: FrameworkAdapter, model: nn.Module, wanted: set[Tensor]
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """Values for tensors that have none. One that is tied belongs to the first module that has it."""
-    if not wanted:
-        return
-    left, plain = set(wanted), plain_names(model)
-    if adapter.spec.init_from is not None:  # which will bring them
-        for tensor in model.state_dict(keep_vars=True).values():
-            if isinstance(tensor, Tensor) and tensor in left:
-                left.remove(tensor)
-                yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
-    stand_ins = _StandIns(model)
-    for path, module in model.named_modules():
-        own = {tensor: leaf for leaf, tensor in _own(module).items() if tensor in left}
-        if not own:
-            continue
-        left -= own.keys()
-        blanks = {tensor: _blank(tensor, "cpu") for tensor in _own(module).values()}
-        with stand_ins.but_for(blanks), torch.no_grad():
-            seed_all(adapter.spec.seed, "weights", plain(path))
-            for name, one in {plain(at): model.get_submodule(at) for at in _outwards(path)}.items():
-                adapter.init_module(name, one)
-            made = _own(module)
-        for tensor, leaf in own.items():
-            _check_set(plain(f"{path}.{leaf}".lstrip(".")), made[leaf], blanks[tensor])
-            yield tensor, made[leaf].detach().to(tensor.dtype)
-        del blanks, made
-
-
-def _outwards(path: str) -> list[str]:
-    """A module and those around it: as in constructors, an outer one has the last word."""
-    parts = path.split(".") if path else []
-    return [".".join(parts[:length]) for length in range(len(parts), -1, -1)]
-
-
-def _own(module: nn.Module) -> dict[str, Tensor]:
-    both = {**parameter_table(module), **buffer_table(module)}
-    return {leaf: tensor for leaf, tensor in both.items() if tensor is not None}
-
-
-def _blank(like: Tensor, device: str) -> Tensor:
-    value = math.nan if like.is_floating_point() else 0
-    blank = torch.full(like.shape, value, dtype=like.dtype, device=device)
-    return nn.Parameter(blank, like.requires_grad) if isinstance(like, nn.Parameter) else blank
-
-
-class _StandIns:
-    """Meta tensors for all those of a model, so that an outer module's method can change only the module in hand."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._tables: list[dict[str, Any]] = [
-            table
-            for one in model.modules()
-            for table in (parameter_table(one), buffer_table(one))
-            if table
-        ]
-        on_meta = {tensor: _blank(tensor, "meta") for _, tensor in tensors_of(model)}
-        self._real = [dict(table) for table in self._tables]
-        self._on_meta = [
-            {leaf: on_meta.get(one, one) for leaf, one in table.items()} for table in self._tables
-        ]
-        self._places: dict[Tensor, list[tuple[dict[str, Any], str]]] = defaultdict(list)
-        for table in self._tables:
-            for leaf, tensor in table.items():
-                self._places[tensor].append((table, leaf))
-
-    @contextmanager
-    def but_for(self, blanks: dict[Tensor, Tensor]) -> Iterator[None]:
-        """Meanwhile the model has ``blanks`` in the place of some tensors, and stand-ins for the others."""
-        self._put(self._on_meta)
-        for tensor, blank in blanks.items():
-            for table, leaf in self._places[tensor]:
-                table[leaf] = blank
-        try:
-            yield
-        finally:
-            self._put(self._real)
-
-    def _put(self, contents: list[dict[str, Any]]) -> None:
-        for table, entries in zip(self._tables, contents, strict=True):
-            table.update(entries)
-
-
-def _check_set(name: str, made: Tensor, blank: Tensor) -> None:
-    if made.is_meta or made.shape != blank.shape:
-        is_set = False
-    elif made.is_floating_point():
-        is_set = not made.isnan().any()
-    else:
-        is_set = made is not blank or version_of(made) > 0 or bool(made.any())
-    if not is_set:
-        raise DistroMLError(
-            f"build_model made '{name}' on the meta device, and nothing gives it values. Set it in a method reset_parameters "
-            "of its module, or in the adapter's init_module(self, name, module)."
-        )
-
-
-def _refuse_loose_tensors(model: nn.Module) -> None:
-    for path, module in model.named_modules():
-        for leaf, value in vars(module).items():
-            if isinstance(value, Tensor) and value.is_meta:
-                raise DistroMLError(
-                    f"build_model made '{f'{path}.{leaf}'.lstrip('.')}' on the meta device, but it is neither a parameter nor "
-                    "a buffer, so it would never get values. Use register_buffer, or make it with device='cpu'."
-                )
+def _put(tensor: Tensor, values: Tensor) -> None:
+    tensor.detach().copy_(values)

@@ -36,11 +36,10 @@ from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device_group import DeviceGroup
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.pieces.vote import all_will_update, copy_of
 from distroml.runtime.training.run import Run
+from distroml.runtime.training.state.first_weights import first_weights_of
 from distroml.runtime.training.state.snapshot import model_of
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
-from distroml.runtime.training.state.weights_file import load_weights
 from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import StepRules
@@ -90,7 +89,7 @@ class Strategy(StepRules):
 
     def load_weights(self, state: TrainState, file: str) -> int:
         """Make a file's weights those that a new state begins with, and count its tensors."""
-        return load_weights(state.model, file)
+        return first_weights_of(self.adapter).load(state.model, file)
 
     def join(self, seat: Seat) -> None:
         """The ranks have met."""
@@ -164,12 +163,6 @@ class Strategy(StepRules):
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
         """One step, whole or not at all; see ``step.take_step``."""
         return take_step(self.adapter, state, dist, shards, flags, ready)
-
-    def vote(self, state: TrainState) -> None:
-        """For ``commit``, where the update changes pieces in place; see ``pieces.vote``."""
-        if not all_will_update(self.seat.group):
-            kept = self.kept.setdefault(state.step, {})
-            kept |= {piece: copy_of(blob) for piece, blob in self.give(state).items()}
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
         """A step is complete. May wait for other ranks.

@@ -1,0 +1,94 @@
+"""The model in the checkpoint of ``init_from.weights_only``, for code that needs it before the ranks have met."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import TypeVar
+
+from torch import Tensor, nn
+
+from distroml.errors import CorruptCheckpoint
+from distroml.model import Checkpoint
+from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
+from distroml.runtime.checkpoint.reader import read_manifest
+from distroml.runtime.checkpoint.regions import Region
+from distroml.runtime.checkpoint.stores.opening import LOCAL, Stores
+from distroml.runtime.control.console import say
+from distroml.runtime.control.link import ControlLink
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.training.state.first_weights import OtherWeights
+from distroml.runtime.training.state.module_names import own_names, plain_names
+from distroml.runtime.training.state.snapshot import read_regions, shapes_of
+from distroml.runtime.training.state.tensor_bytes import all_from_stored
+
+T = TypeVar("T")
+
+
+def first_checkpoint(plan: WorkerPlan, join: Join | None, link: ControlLink) -> OtherWeights | None:
+    """None unless the generation begins with one. Nothing is read before it is called."""
+    if join is None or join.checkpoint is None or not join.weights_only:
+        return None
+    return partial(_Weights, plan, join.checkpoint, link)
+
+
+def supplied(
+    read: Callable[[], T],
+    plan: WorkerPlan,
+    checkpoint: Checkpoint,
+    link: ControlLink,
+    check: Callable[[], None] = lambda: None,
+) -> T:
+    """``read`` a checkpoint, whose files the agent has brought here where no store has them all."""
+    if plan.store_for(checkpoint.store) != LOCAL:
+        return read()
+    link.supply.need(checkpoint, check=check)
+    try:
+        return read()
+    except CorruptCheckpoint as error:
+        say(f"{error} Other nodes may have a good copy.")
+        link.supply.need(checkpoint, mend=True, check=check)
+        return read()
+
+
+class _Weights(Mapping[str, Tensor]):
+    """Those that fit the model, by the names in its ``state_dict``. The settlement refuses a checkpoint that has others."""
+
+    def __init__(
+        self, plan: WorkerPlan, checkpoint: Checkpoint, link: ControlLink, model: nn.Module
+    ) -> None:
+        self._plan, self._checkpoint, self._link = plan, checkpoint, link
+        self._store = Stores(plan.store_dir, plan.stores).of(plan.store_for(checkpoint.store))
+        read = partial(read_manifest, self._store, checkpoint)
+        self._manifest = supplied(read, plan, checkpoint, link)
+        plain, entries = plain_names(model), model.state_dict()
+        own = {plain(name): name for name, one in entries.items() if isinstance(one, Tensor)}
+        shapes = {
+            name.removeprefix(MODEL_PREFIX): one.shape
+            for name, one in shapes_of(self._manifest).items()
+            if name.startswith(MODEL_PREFIX)
+        }
+        self._saved_as = {
+            own[name]: MODEL_PREFIX + saved
+            for saved, name in own_names(shapes, own).items()
+            if name in own and entries[own[name]].shape == shapes[saved]
+        }
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._saved_as
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._saved_as)
+
+    def __len__(self) -> int:
+        return len(self._saved_as)
+
+    def __getitem__(self, name: str) -> Tensor:
+        saved = self._saved_as[name]
+
+        def wanted(one: str, shape: tuple[int, ...]) -> Region | None:
+            return Region.whole(shape) if one == saved else None
+
+        read = partial(read_regions, self._store, self._checkpoint, self._manifest, wanted)
+        blob = supplied(read, self._plan, self._checkpoint, self._link)
+        return all_from_stored(blob.tensors, blob.values.get("dtypes", {}))[saved]
