@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -272,6 +273,8 @@ def samples_in(batch: Any) -> int:
         return sum(samples for _, samples in batch.parts)
     if isinstance(batch, (Tensor, np.ndarray)) and batch.ndim:
         return int(batch.shape[0])
+    if dataclasses.is_dataclass(batch) and not isinstance(batch, Mapping):
+        batch = [getattr(batch, field.name) for field in dataclasses.fields(batch)]
     if isinstance(batch, Mapping):
         batch = list(batch.values())
     if isinstance(batch, (tuple, list)):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,10 +15,12 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.control.console import say
 from distroml.runtime.data.order import rank_slice
 from distroml.runtime.training import arithmetic
 
 Slice = Callable[[Any, int, int], Any]
+_say_once = cache(say)
 
 
 class Parts(NamedTuple):
@@ -72,23 +75,32 @@ def parts_of(
         cut = [first, *(own(batch, *span) for span in spans[1:])]
     else:
         cut = [_rows(batch, samples, *span) for span in spans]
-    if cut[0] is batch:
-        raise _cannot_cut(f"this {type(batch).__name__} has none of {samples} rows")
+        if cut[0] is batch:
+            raise DistroMLError(
+                _cannot_cut(f"this {type(batch).__name__} has none of {samples} rows")
+            )
+        if not arithmetic.is_first() and (others := _of_other_rows(batch, samples)):
+            _say_once(
+                _cannot_cut(f"{min(others)} has no row for each sample, so such batches stay whole")
+            )
+            return [(batch, samples)]
     return [(part, end - begin) for part, (begin, end) in zip(cut, spans, strict=True)]
 
 
 def check_rows(batch: Any, samples: int, before: Any) -> None:
-    """Refuse a batch that ``parts_of`` would cut wrongly, going by the batch ``before``.
+    """Refuse a loader that packs the rows of all samples into one tensor, going by the batch ``before``.
 
-    A tensor with another number of rows is given to each part whole. That is right for a constant, and wrong for one that packs
-    the rows of all samples.
+    ``parts_of`` would cut such a tensor wrongly whenever it happens to have as many rows as there are samples.
     """
     earlier = dict(_tensors(before, "batch"))
-    for name, tensor in _tensors(batch, "batch"):
-        if len(tensor) in (1, samples) or name not in earlier:
-            continue
-        if not torch.equal(torch.as_tensor(tensor), torch.as_tensor(earlier[name])):
-            raise _cannot_cut(f"{name} has {len(tensor)} rows in a batch of {samples} samples")
+    for name, tensor in _of_other_rows(batch, samples).items():
+        if not torch.equal(torch.as_tensor(tensor), torch.as_tensor(earlier.get(name, tensor))):
+            why = f"{name} has {len(tensor)} rows in a batch of {samples} samples"
+            raise DistroMLError(_cannot_cut(why))
+
+
+def _of_other_rows(batch: Any, samples: int) -> dict[str, Any]:
+    return {name: one for name, one in _tensors(batch, "batch") if len(one) not in (1, samples)}
 
 
 def _tensors(value: Any, name: str) -> Iterator[tuple[str, Any]]:
@@ -104,8 +116,8 @@ def _tensors(value: Any, name: str) -> Iterator[tuple[str, Any]]:
             yield from _tensors(one, f"{name}[{place}]")
 
 
-def _cannot_cut(why: str) -> DistroMLError:
-    return DistroMLError(
+def _cannot_cut(why: str) -> str:
+    return (
         f"hyperparameters.accumulate cuts the batches of this loader along the first dimension of their tensors, and {why}. "
         "Return a torch DataLoader, whose samples are cut before they are collated, or define slice_batch(self, batch, begin, "
         "end) in the adapter."

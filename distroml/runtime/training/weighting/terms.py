@@ -103,15 +103,17 @@ def _term(node: Node, scaling: _Scaling) -> Term:
     name, (factor, divisor) = _name(node), scaling
     is_loss = name in _CROSS_ENTROPIES or name in _ELEMENTWISE_LOSSES
     is_of_samples = is_loss or not _follows_reduction(node)
-    if name in ("Sum", "Dot") or (is_loss and saved_by(node, "reduction") != _MEAN_REDUCTION):
+    if name in ("Sum", "Nansum", "Dot") or (
+        is_loss and saved_by(node, "reduction") != _MEAN_REDUCTION
+    ):
         if divisor is not None:
             return Term(Kind.DIVIDED, divisor, is_of_samples, factor)
         return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor, is_of_samples)
-    factor /= divisor or 1.0
+    more = 1.0 if divisor is None else divisor  # as in x.mean() / mask.mean()
     if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
-        return Term(Kind.TARGETS, float(targets), factor=factor)
+        return Term(Kind.TARGETS, float(targets) * more, factor=factor)
     if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
-        return Term(Kind.MEAN, count, is_of_samples, factor)
+        return Term(Kind.MEAN, count * more, is_of_samples, factor)
     return Term(Kind.UNKNOWN, is_of_samples=False)
 
 

@@ -22,7 +22,7 @@ BATCHES: dict[str, Any] = {
     "tensor": ROWS,
     "pair": (ROWS, torch.arange(5)),
     "named pair": Pair(ROWS, torch.arange(5)),
-    "dict with texts": {"rows": ROWS, "texts": ["a", "b", "c", "d", "e"], "scale": torch.ones(3)},
+    "dict with texts": {"rows": ROWS, "texts": ["a", "b", "c", "d", "e"], "scale": torch.ones(1)},
     "mapping": UserDict(rows=ROWS),
     "nested": [{"rows": [ROWS]}, torch.arange(5)],
 }
@@ -114,6 +114,13 @@ def test_a_loader_of_whole_batches_may_have_constants_but_not_packed_rows():
         DistroMLError, match=r"accumulate.*batch\['patches'\] has 7 rows.*slice_batch"
     ):
         source.at(1, ALONE)
+
+
+def test_a_whole_batch_with_rows_that_may_be_packed_is_not_cut(request):
+    batch = {"rows": ROWS, "patches": torch.ones(7)}
+    assert parts_of(batch, 5, Cutting(2)) == [(batch, 5)]
+    request.getfixturevalue("first_arithmetic")
+    assert [len(part["patches"]) for part, _ in parts_of(batch, 5, Cutting(2))] == [7, 7]
 
 
 def test_the_adapter_may_cut_them_itself():

@@ -61,6 +61,8 @@ ONE_MEAN = {
         (each(x, y)[:, :2].sum() + each(x, y)[:, 2:].sum()) / (y >= 0).sum()
     ),
     "mask": lambda x, y: (errors(x, y) * (y >= 0)).sum() / ((y >= 0).sum() + 1e-8),
+    "mean by mean": lambda x, y: each(x, y).mean() / (y >= 0).float().mean(),
+    "nanmean": lambda x, y: each(x, y).masked_fill(y < 0, torch.nan).nanmean(),
     "chosen": lambda x, y: errors(x, y)[y >= 0].mean(),
     "chosen for torch's loss": lambda x, y: functional.mse_loss(x[y >= 0][:, 0], y[y >= 0].float()),
     "NaN made zero": lambda x, y: entropy(x, y).nan_to_num(),
