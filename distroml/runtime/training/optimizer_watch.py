@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,9 @@ from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
+
+_in_thread = threading.local()
+"""Its ``watch`` is the one that sees this thread's optimizers."""
 
 
 class OptimizerWatch:
@@ -33,34 +37,35 @@ class OptimizerWatch:
     ) -> None:
         self._clipping = clipping or clip
         self._clip_norm, self._device_type = clip_norm, device_type
-        self._thread: int | None = None
         self._casting = False
         self.used: list[Optimizer] = []
         """Optimizers that made a step since ``begin``."""
         self.idle: list[Optimizer] = []
         """Those of them that had no gradient at all."""
         self._hooks = (
-            register_optimizer_step_pre_hook(self._before),
-            register_optimizer_step_post_hook(self._after),
+            register_optimizer_step_pre_hook(self.before_step),
+            register_optimizer_step_post_hook(self.after_step),
         )
 
     def begin(self) -> None:
         """A training step begins in this thread."""
-        self._thread = threading.get_ident()
+        _in_thread.watch = self
         self.used, self.idle = [], []
 
     def end(self) -> None:
         """The training step is over."""
-        self._thread = None
+        _in_thread.watch = None
 
     def close(self) -> None:
         """Stop watching."""
         for hook in self._hooks:
             hook.remove()
 
-    def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
         """Torch's hook; what it returns takes the place of the arguments."""
-        if self._thread != threading.get_ident():
+        if getattr(_in_thread, "watch", None) is not self:
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         self._casting = closure is None and torch.is_autocast_enabled(self._device_type)
@@ -91,14 +96,36 @@ class OptimizerWatch:
             norm = self._clip_norm * (1.0 if scale is None else float(scale))
             self._clipping(parameters_of(optimizer), norm)
 
-    def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if self._thread != threading.get_ident():
+    def after_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        """Torch's hook."""
+        if getattr(_in_thread, "watch", None) is not self:
             return
         if not any(one is optimizer for one in self.used):
             self.used.append(optimizer)
         if self._casting:
             torch.set_autocast_enabled(self._device_type, True)
             torch.clear_autocast_cache()  # it holds the weights as they were
+
+
+@contextmanager
+def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
+    """Meanwhile the steps of inner optimizers are not watched: they have only some of the gradients, and must not clip them.
+
+    Args:
+        is_seen: whether torch's hooks tell of the step of ``optimizer`` itself.
+    """
+    watch: OptimizerWatch | None = getattr(_in_thread, "watch", None)
+    if watch and not is_seen:
+        watch.before_step(optimizer, (optimizer,), {})
+    _in_thread.watch = None
+    try:
+        yield
+    finally:
+        _in_thread.watch = watch
+    if watch and not is_seen:
+        watch.after_step(optimizer, (optimizer,), {})
 
 
 def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:

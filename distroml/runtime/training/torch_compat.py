@@ -261,6 +261,11 @@ foreach_copy: Callable[[Sequence[Tensor], Sequence[Tensor]], object] = _object(
     Part.SHARDING, "torch:_foreach_copy_"
 )
 FOREACH_ZERO: Final[object] = _object(Part.SHARDING, "torch:ops.aten._foreach_zero_.default")
+FOR_MANY_TENSORS: Final = (
+    _attribute(Part.SHARDING, "torch._foreach_add_", lambda: torch).removesuffix("add_"),
+    _attribute(Part.SHARDING, "torch._fused_sgd_", lambda: torch).removesuffix("sgd_"),
+)
+"""How the names of functions begin that do the same to each tensor of a list."""
 
 
 # --- subclasses of Tensor, and modes -------------------------------------------------------------------------------
@@ -329,6 +334,24 @@ def _scheduler() -> LambdaLR:
 STEP_PRE_HOOKS: Final = _attribute(Part.SHARDING, "Optimizer._optimizer_step_pre_hooks", _optimizer)
 HOOKS_SUFFIX: Final = STEP_PRE_HOOKS[STEP_PRE_HOOKS.rindex("_") :]
 """How the names of all tables of hooks in an optimizer end."""
+step_pre_hooks: Callable[[Optimizer], OrderedDict[int, Any]] = attrgetter(STEP_PRE_HOOKS)
+_HOOKED = _attribute(Part.SHARDING, "Optimizer.step.hooked", lambda: type(_optimizer()).step)
+_STATE_DICT_HOOKS = _attribute(
+    Part.SHARDING, "Optimizer._optimizer_state_dict_pre_hooks", _optimizer
+)
+
+
+def is_constructed(optimizer: object) -> bool:
+    """Whether the constructor of ``Optimizer`` has run for it. Many wrappers leave that out."""
+    return _STATE_DICT_HOOKS in vars(optimizer)
+
+
+def runs_hooks(optimizer: object) -> bool:
+    """Whether its ``step`` calls hooks."""
+    step = getattr(type(optimizer), "step", None)
+    return isinstance(vars(optimizer).get(STEP_PRE_HOOKS), OrderedDict) and hasattr(step, _HOOKED)
+
+
 step_post_hooks: Callable[[Optimizer], OrderedDict[int, Any]] = attrgetter(
     _attribute(Part.SHARDING, "Optimizer._optimizer_step_post_hooks", _optimizer)
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,10 +18,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic, torch_compat
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.decoupled.solo import SoloRules
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.sharded.guards import ShardedGradient, WeightGuard
+from distroml.runtime.training.sharded.optimizers import takes_stand_ins
+from distroml.runtime.training.sharded.updating import ShardedOptimizer
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 
@@ -72,34 +75,68 @@ class PushRules(SoloRules):
     Args:
         served: the model's parameters that the servers hold, by name.
         state: a new one.
+        lock: held during a step.
     """
 
     def __init__(
-        self, adapter: FrameworkAdapter, state: TrainState, served: Mapping[str, nn.Parameter]
+        self,
+        adapter: FrameworkAdapter,
+        state: TrainState,
+        served: Mapping[str, nn.Parameter],
+        lock: AbstractContextManager[Any],
     ) -> None:
         super().__init__(adapter.spec)
-        self._served = served
+        self._served, self._lock = served, lock
         self._names = {parameter: name for name, parameter in served.items()}
         self._optimized = _optimized(state)
-        self._has_own_step = type(adapter).train_step is not FrameworkAdapter.train_step
+        optimizers = optimizers_of(state)
+        has_hooks = not arithmetic.is_first() and any(map(_has_hooks, optimizers.values()))
+        has_own_step = type(adapter).train_step is not FrameworkAdapter.train_step
+        self._needs_guard = has_own_step or has_hooks
         self._guard = WeightGuard(
             lambda name: str(
-                refusal(f"train_step uses the parameter '{name}' after dist.backward.")
+                refusal(
+                    f"train_step or a hook of the optimizer uses the parameter '{name}' after dist.backward."
+                )
             )
         )
         self._push = Push()
+        self._guarded: dict[str, Tensor] = {}
+        self._idle = {
+            key: ShardedOptimizer(
+                one,
+                self._names,
+                dict.fromkeys(served, ()),
+                partial(self._note, key, one),
+                partial(self._forget, one),
+            )
+            for key, one in optimizers.items()
+            if not takes_stand_ins(one)
+        }
+        """Optimizers that may do more than pass over parameters without gradients. Here they hold no part of any."""
+        for one in self._idle.values():
+            one.hold({})
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Meanwhile the optimizers can be saved and loaded."""
+        with self._lock, ExitStack() as stack:
+            for one in self._idle.values():
+                stack.enter_context(one.set_aside())
+            yield
 
     @contextmanager
     def recording(self, state: TrainState) -> Iterator[Push]:
         """Wraps the step of one shard."""
-        self._push = Push()
-        with ExitStack() as stack:
+        self._push, self._guarded = Push(), {}
+        with self._lock, ExitStack() as stack:
             stack.callback(self._guard.lift)
-            for key, optimizer in optimizers_of(state).items():
-                stack.enter_context(optimizer.register_step_pre_hook(partial(self._update, key)))
+            for key, one in optimizers_of(state).items():
+                if key not in self._idle:
+                    stack.enter_context(one.register_step_pre_hook(partial(self._update, key)))
             yield self._push
-        for parameter in self._names:
-            parameter.grad = None
+            for parameter in self._names:
+                parameter.grad = None
         if state.exchanges_after_moving:
             raise refusal("train_step changes parameters before dist.backward, or calls it again.")
         if _optimized(state) != self._optimized:
@@ -116,8 +153,9 @@ class PushRules(SoloRules):
                 self._push.gradients[name] = parameter.grad
             if parameter.requires_grad:  # another shard may have a gradient for it
                 parameter.grad = ShardedGradient.of(parameter, _USES_GRADIENTS)
-        if self._has_own_step:
-            self._guard.protect(dict(state.model.named_parameters()))
+        if self._needs_guard:
+            self._guarded = dict(state.model.named_parameters())
+            self._guard.protect(self._guarded)
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         self._push.actions.append(Clip(self._waiting(parameters), float(norm)))
@@ -129,15 +167,27 @@ class PushRules(SoloRules):
         """Torch's hook before a step, which then finds no gradient."""
         if kwargs.get("closure") is not None or any(one is not None for one in args[1:]):
             raise refusal("optimizer.step was given a closure.")
+        self._note(key, optimizer)
+        self._forget(optimizer)
+
+    def _note(self, key: str, optimizer: Optimizer) -> None:
+        """Write down the step that begins."""
+        self._guard.lift()
         parameters = parameters_of(optimizer)
+        same = {id(one): one for one in parameters}
         options = [
-            {name: copy.deepcopy(one) for name, one in group.items() if name != "params"}
+            {name: copy.deepcopy(one, same) for name, one in group.items() if name != "params"}
             for group in optimizer.param_groups
         ]
         if names := self._waiting(parameters):
             self._push.actions.append(Update(names, key, options))
-        for parameter in parameters:
+
+    def _forget(self, optimizer: Optimizer, _changed: object = None) -> None:
+        """Its gradients have been used."""
+        for parameter in parameters_of(optimizer):
             parameter.grad = None
+        if self._guarded:
+            self._guard.protect(self._guarded)
 
     def _waiting(self, parameters: Iterable[nn.Parameter]) -> list[str]:
         """The names of those whose gradients have been pushed, and neither used nor cleared."""
@@ -145,6 +195,11 @@ class PushRules(SoloRules):
         if any(not isinstance(one.grad, ShardedGradient) or one.grad.is_zeroed for one in waiting):
             raise DistroMLError(_USES_GRADIENTS)
         return [self._names[one] for one in waiting]
+
+
+def _has_hooks(optimizer: Optimizer) -> bool:
+    tables = torch_compat.step_pre_hooks, torch_compat.step_post_hooks
+    return torch_compat.runs_hooks(optimizer) and any(table(optimizer) for table in tables)
 
 
 def _optimized(state: TrainState) -> list[tuple[Optimizer, list[int]]]:

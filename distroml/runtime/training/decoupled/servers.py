@@ -6,22 +6,23 @@ meanwhile. Ranks that hold no piece only push and pull.
 
 from __future__ import annotations
 
-import copy
+import threading
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.decoupled.pushes import Clip, Push, Update, refusal
+from distroml.runtime.training.decoupled.twins import TwinOptimizer, take_over, twin_of
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.sharded.cutting import balanced
 from distroml.runtime.training.sharded.guards import ShardedGradient
-from distroml.runtime.training.sharded.optimizers import is_known, needing_whole
+from distroml.runtime.training.sharded.optimizers import is_known, needing_whole, takes_stand_ins
 from distroml.runtime.training.sharded.pieces import Pieces, saved_names
 from distroml.runtime.training.sharded.sums import Key, Sums
 from distroml.runtime.training.sharded.transport import MAX_PLANS, Delivery, Shipment, Transport
@@ -58,9 +59,21 @@ class Servers:
         whole = needing_whole(optimizers, self.served)
         known = all(map(is_known, optimizers.values()))
         whole |= {name for name, one in self.served.items() if not known or one.itemsize == 2}
-        twins = {name: _twin_of(one) for name, one in self.served.items()}
-        by_id = {id(self.served[name]): twin for name, twin in twins.items()}
-        self._optimizers = {key: _take_over(one, by_id) for key, one in optimizers.items()}
+        twins = {name: twin_of(one) for name, one in self.served.items()}
+        by_parameter: dict[Tensor, nn.Parameter] = {self.served[n]: twins[n] for n in twins}
+        self.twin_optimizers = {
+            key: TwinOptimizer(one, by_parameter)
+            for key, one in optimizers.items()
+            if not takes_stand_ins(one)
+        }
+        self._optimizers = {
+            key: self.twin_optimizers[key].optimizer
+            if key in self.twin_optimizers
+            else take_over(one, by_parameter)
+            for key, one in optimizers.items()
+        }
+        self.model_lock = threading.RLock()
+        """Held by whoever uses the model's parameter objects: the step loop, or one of ``twin_optimizers`` in its step."""
         model = _module_of({alias: twins[name] for name in twins for alias in saved[name]})
         cut = balanced(twins, spec.distributed.servers, whole)
         self.pieces = Pieces(model, self._optimizers, cut, device, in_model=True)
@@ -124,9 +137,14 @@ class Servers:
         for name in self._sums.used.intersection(update.names):
             twin = self.pieces.parameters[name]
             twin.grad = ShardedGradient.of(twin, "The optimizer uses a whole gradient.")
-        optimizer.step()
-        optimizer.zero_grad(set_to_none=True)
-        if not is_known(optimizer) and not all(map(_are_tensors, optimizer.state.values())):
+        borrows = update.optimizer in self.twin_optimizers
+        with self.model_lock if borrows else nullcontext():
+            optimizer.step()
+        for twin in parameters_of(optimizer):
+            twin.grad = None
+        if not (borrows or is_known(optimizer)) and not all(
+            map(_are_tensors, optimizer.state.values())
+        ):
             raise refusal(
                 f"The optimizer {type(optimizer).__name__} keeps state that is no tensor.",
                 "Use another optimizer, or distributed.strategy: zero.",
@@ -146,24 +164,6 @@ class Servers:
 
 def _are_tensors(slots: Any) -> bool:
     return isinstance(slots, dict) and all(isinstance(one, Tensor) for one in slots.values())
-
-
-def _twin_of(parameter: nn.Parameter) -> nn.Parameter:
-    """Its values come with the pieces."""
-    twin = nn.Parameter(torch.empty_like(parameter))
-    vars(twin).update(vars(parameter))  # optimizers may read marks of the user's
-    return twin
-
-
-def _take_over(optimizer: Optimizer, twins: Mapping[int, nn.Parameter]) -> Optimizer:
-    """An optimizer like this one, and with its state, for the twins. Hooks and the scheduler's wrapper stay behind."""
-    other, copied = object.__new__(type(optimizer)), dict(twins)
-    for name, value in vars(optimizer).items():
-        if name != "step":
-            is_hooks = name.endswith(torch_compat.HOOKS_SUFFIX)
-            vars(other)[name] = type(value)() if is_hooks else copy.deepcopy(value, copied)
-    optimizer.state.clear()
-    return other
 
 
 def _module_of(parameters: Mapping[str, nn.Parameter]) -> nn.Module:

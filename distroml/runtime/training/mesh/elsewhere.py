@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 
@@ -38,7 +38,7 @@ class _Elsewhere(nn.Parameter):
 
 
 @lru_cache(MAX_CLASSES)
-def _guarded(guard: type[nn.Parameter], own: type[nn.Parameter]) -> type[nn.Parameter]:
+def _guarded(guard: Any, own: Any) -> type[nn.Parameter]:
     """A guard that is still of the user's subclass of ``Parameter``."""
     return guard if issubclass(own, _Elsewhere) else type(own.__name__, (guard, own), {})
 
@@ -46,11 +46,11 @@ def _guarded(guard: type[nn.Parameter], own: type[nn.Parameter]) -> type[nn.Para
 @contextmanager
 def with_classes(classes: Mapping[nn.Parameter, type[nn.Parameter]]) -> Iterator[None]:
     """Meanwhile the parameters are of these classes."""
-    before = {parameter: type(parameter) for parameter in classes}
+    before: dict[nn.Parameter, Any] = {parameter: type(parameter) for parameter in classes}
     try:
         for parameter, kind in classes.items():
             is_plain = before[parameter] is nn.Parameter or not issubclass(kind, _Elsewhere)
-            parameter.__class__ = kind if is_plain else _guarded(kind, before[parameter])
+            parameter.__class__ = kind if is_plain else _guarded(cast(Any, kind), before[parameter])
         yield
     finally:
         for parameter, kind in before.items():

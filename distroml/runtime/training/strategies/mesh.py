@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.gradients.reduction import Line
@@ -23,9 +24,16 @@ from distroml.runtime.training.mesh.serving import serving
 from distroml.runtime.training.mesh.split_model import SplitModel
 from distroml.runtime.training.mesh.sums import GradientSums
 from distroml.runtime.training.mesh.update import Update
+from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.sharded.cutting import Cut
+from distroml.runtime.training.sharded.optimizers import (
+    check_region,
+    of_other_optimizers,
+    updates_by,
+)
 from distroml.runtime.training.state.hollow import hollow
-from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step import take_step
 from distroml.runtime.training.step_notes import StepTotals
 from distroml.runtime.training.step_rules import GradientExchange
@@ -44,7 +52,15 @@ class MeshStrategy(ShardedStrategy):
     _is_checked = False
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
+        optimizers, named = optimizers_of(state), parameters_by_name(state.model)
+        if not arithmetic.is_first():
+            whole = {*whole, *of_other_optimizers(optimizers, named)}
         self._split = SplitModel(self.adapter, state.model, whole)
+        for optimizer in optimizers.values():
+            by, own = updates_by(optimizer), set(parameters_of(optimizer))
+            for weight in self._split.weights:
+                if weight.parameter in own:
+                    check_region(optimizer, by, weight.name, weight.region)
         return self._split.cut()
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:

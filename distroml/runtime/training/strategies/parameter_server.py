@@ -43,7 +43,9 @@ class ParameterServer(DecoupledStrategy):
             )
         self.servers = Servers(state, self.spec, self.adapter.device)
         self.pulled = Pulled(self.spec.distributed.max_staleness)
-        self.push_rules = PushRules(self.adapter, state, self.servers.served)
+        self.push_rules = PushRules(
+            self.adapter, state, self.servers.served, self.servers.model_lock
+        )
         named, saved = parameters_by_name(state.model), saved_names(state.model)
         self._parameters = {alias: named[name] for name in saved for alias in saved[name]}
         return state
@@ -55,14 +57,16 @@ class ParameterServer(DecoupledStrategy):
     # --- the state at rest -------------------------------------------------------------------------------------
 
     def serialize_state(self, state: TrainState) -> StateBlob:
-        blob, served = super().serialize_state(state), self.servers.pieces.saved_as
+        with self.push_rules.set_aside():
+            blob, served = super().serialize_state(state), self.servers.pieces.saved_as
         common = {name: one for name, one in blob.tensors.items() if name not in served}
         return StateBlob(common | self.pulled.dump(), blob.values)
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
         self.pulled.load(blob.tensors, self.adapter.device)
         common = {n: one for n, one in blob.tensors.items() if not n.startswith(PULLED_PREFIX)}
-        return super().restore_state(state, StateBlob(self._parameters | common, blob.values))
+        with self.push_rules.set_aside():
+            return super().restore_state(state, StateBlob(self._parameters | common, blob.values))
 
     def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
         if self.servers.pieces.parameter_of(name) is not None:
@@ -79,7 +83,17 @@ class ParameterServer(DecoupledStrategy):
         return self.servers.pieces.give()
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        with self.push_rules.set_aside(), self.servers.pieces.set_aside():
+            for one in self.servers.twin_optimizers.values():
+                one.load()
         self.servers.pieces.take(pieces)
+
+    def before_saving(self, state: TrainState) -> None:
+        if self.servers.twin_optimizers:
+            self.servers.pieces.share_plain_slots(self.seat.group)
+            with self.push_rules.set_aside(), self.servers.pieces.set_aside():
+                for one in self.servers.twin_optimizers.values():
+                    one.save()
 
     # --- steps -------------------------------------------------------------------------------------------------
 
@@ -90,19 +104,23 @@ class ParameterServer(DecoupledStrategy):
 
     def use_weights(self, updates_ago: int) -> None:
         """Put a version of the weights into the model."""
-        with torch.no_grad():
+        with self.servers.model_lock, torch.no_grad():
             for name, values in self.pulled.before(updates_ago).items():
                 self.servers.served[name].copy_(values)
 
     def snapshot(self, state: TrainState) -> StateBlob:
         """A copy of all that ``train_step`` may change on a worker, which is all but the parameters."""
-        blob = self.adapter.serialize_state(state)
+        with self.push_rules.set_aside():
+            blob = self.adapter.serialize_state(state)
         rest = {name: one for name, one in blob.tensors.items() if name not in self._parameters}
         return copy_of(StateBlob(rest, blob.values))
 
     def go_back(self, state: TrainState, snapshot: StateBlob) -> None:
         blob = copy_of(snapshot)
-        self.adapter.restore_state(state, StateBlob(self._parameters | blob.tensors, blob.values))
+        with self.push_rules.set_aside():
+            self.adapter.restore_state(
+                state, StateBlob(self._parameters | blob.tensors, blob.values)
+            )
 
     def vote_after(self, steps: int) -> None:
         """``vote``, for the thread that serves: the state's own step is further on."""

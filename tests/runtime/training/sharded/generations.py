@@ -79,7 +79,8 @@ class Rank:
         dist.attach(run.state, spec, also=also, optimizers=optimizers, strategy=strategy)
         source: Any = _WholeDataset(cast(Any, self.adapter.build_dataset(spec))[:])
         try:
-            Training(strategy, run, source, dist, cast(Any, Link()), None, steps, lambda: 0).train()
+            loop = strategy.loop or Training
+            loop(strategy, run, source, dist, cast(Any, Link()), None, steps, lambda: 0).train()
         finally:
             dist.close()
         self.sent_bytes = group.traffic.sent_bytes

@@ -44,6 +44,7 @@ def test_a_transposed_parameter_stays_whole() -> None:
 @pytest.mark.parametrize(
     ("make", "whole"), [(Signs, False), (ByLayer, True), (optim.Adafactor, True)]
 )
+@pytest.mark.usefixtures("first_arithmetic")
 def test_a_trial_shows_what_an_optimizer_needs_and_leaves_it_alone(make: Any, whole: bool) -> None:
     named = dict(nn.Linear(2, 2).named_parameters())
     optimizer = make(named.values())
@@ -60,6 +61,7 @@ class ClipsRarely(optim.SGD):
 
 
 @pytest.mark.parametrize("make", [ByModel, Noisy, ClipsRarely])
+@pytest.mark.usefixtures("first_arithmetic")
 def test_an_update_that_a_buddy_could_not_repeat_is_refused(make: Any) -> None:
     with pytest.raises(DistroMLError, match="depends on the others, or on random numbers"):
         needing_whole({"": make(nn.Linear(2, 2).parameters())}, {})
@@ -68,5 +70,7 @@ def test_an_update_that_a_buddy_could_not_repeat_is_refused(make: Any) -> None:
 def test_a_cut_that_the_optimizer_cannot_work_on_is_refused() -> None:
     model = nn.Linear(256, 256)
     cut = balanced(dict(model.named_parameters()), 2)
-    with pytest.raises(DistroMLError, match="ByLayer needs whole parameters, and 'weight' is cut"):
-        Pieces(model, {"": ByLayer(model.parameters())}, cut, torch.device("cpu"))
+    with pytest.raises(
+        DistroMLError, match="Adafactor needs whole parameters, and 'weight' is cut"
+    ):
+        Pieces(model, {"": optim.Adafactor(model.parameters())}, cut, torch.device("cpu"))

@@ -1,0 +1,85 @@
+"""Optimizers inside of optimizers, as in Lookahead, and copies of them that update the same parameter objects."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.runtime.training.torch_compat import HOOKS_SUFFIX, tree_leaves
+
+INNER = "#state"
+"""Begins the prefix that the slots of a further state have in a checkpoint."""
+_WRAPPED_METHODS = ("step", "add_param_group")
+"""Schedulers and the runtime put these into an instance, bound to it."""
+
+
+def layers_of(optimizer: Optimizer) -> list[Optimizer]:
+    """The optimizer, and then all that it has in attributes."""
+    layers = [optimizer]
+    for layer in layers:
+        for name, value in vars(layer).items():
+            for one in tree_leaves(value) if name not in ("state", "param_groups") else ():
+                if isinstance(one, Optimizer) and not any(one is known for known in layers):
+                    layers.append(one)
+    return layers
+
+
+def owners_of_states(layers: Sequence[Optimizer]) -> dict[str, list[int]]:
+    """The places of the layers that share each ``state``, by the prefix of its slots.
+
+    The state that ``state_dict`` returns has none, so that checkpoints are those of ``data_parallel``. A wrapper with a
+    ``state_dict`` of its own is taken to return that of the inner optimizer.
+    """
+    sharing: dict[int, list[int]] = {}
+    for place, layer in enumerate(layers):
+        if isinstance(vars(layer).get("state"), Mapping):
+            sharing.setdefault(id(layer.state), []).append(place)
+    states = list(sharing.values())
+    if getattr(type(layers[0]), "state_dict", None) is not Optimizer.state_dict:
+        states.sort(key=lambda places: places == [0])
+    return {f"{INNER}{at}/" if at else "": places for at, places in enumerate(states)}
+
+
+class Copy:
+    """An optimizer like another one, with no state for any parameter and without hooks around its own step.
+
+    Args:
+        parameters: the model's, which it shares with the original.
+    """
+
+    def __init__(self, layers: Sequence[Optimizer], parameters: Iterable[Tensor]) -> None:
+        self._originals, self._shared = layers, {id(one): one for one in parameters}
+        self.layers: list[Optimizer] = [object.__new__(type(one)) for one in layers]
+        self.follow()
+
+    def follow(self, *, keeps_tensors: bool = True) -> None:
+        """Take over the options and counts of the original.
+
+        Args:
+            keeps_tensors: whether attributes in which this one has tensors stay its own.
+        """
+        pairs = list(zip(self._originals, self.layers, strict=True))
+        memo: dict[int, Any] = self._shared | {id(original): own for original, own in pairs}
+        for original in self._originals:
+            state = vars(original).get("state")
+            if isinstance(state, Mapping) and id(state) not in memo:
+                common = {key: one for key, one in state.items() if not isinstance(key, Tensor)}
+                memo[id(state)] = defaultdict(dict, copy.deepcopy(common, memo))
+            memo |= {id(one): one for one in vars(original).values() if isinstance(one, nn.Module)}
+        for place, (original, own) in enumerate(pairs):
+            for name, value in vars(original).items():
+                if name.endswith(HOOKS_SUFFIX):
+                    vars(own).setdefault(name, copy.copy(value) if place else type(value)())
+                elif name in _WRAPPED_METHODS:
+                    continue
+                elif not (keeps_tensors and self._has_own_tensors(name, vars(own).get(name))):
+                    vars(own)[name] = copy.deepcopy(value, memo)
+
+    def _has_own_tensors(self, name: str, value: object) -> bool:
+        leaves = tree_leaves(value) if name not in ("state", "param_groups", "defaults") else ()
+        return any(isinstance(one, Tensor) and id(one) not in self._shared for one in leaves)
