@@ -197,6 +197,10 @@ module_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._modules", n
 non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter(
     _attribute(Part.TRAINING, "Module._non_persistent_buffers_set", nn.Module)
 )
+MODULE_VERSIONS: Final = _attribute(
+    Part.TRAINING, "state_dict._metadata", lambda: nn.Module().state_dict()
+)
+"""The attribute of a ``state_dict`` by which modules tell their older formats."""
 BatchNorm: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_BatchNorm")
 NormBase: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_NormBase")
 """The base class of all layers that can have running statistics."""
@@ -248,6 +252,10 @@ TENSOR_HOOKS: Final = (
 )
 """A tensor's tables of hooks. Assigning one registers it with autograd."""
 backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[0])
+lazy_clone: Callable[[Tensor], Tensor] = _object(Part.TRAINING, "torch:_lazy_clone")
+"""A copy that shares the memory until one of the two is written to."""
+is_lazy_copy: Callable[[Tensor], bool] = _object(Part.TRAINING, "torch._C:_is_cow_tensor")
+"""False once it has been written to."""
 storage_id: Callable[[UntypedStorage], int] = attrgetter(
     _attribute(Part.TRAINING, "UntypedStorage._cdata", lambda: UntypedStorage)
 )
@@ -257,6 +265,10 @@ has_storage: Callable[[Tensor], bool] = _object(Part.SHARDING, "torch._C:_has_st
 swap_memory: Callable[[UntypedStorage, UntypedStorage], None] = _object(
     Part.FSDP, "torch:UntypedStorage._swap_data_ptr_"
 )
+swap_contents: Callable[[Tensor, Tensor], None] = _object(
+    Part.TRAINING, "torch._C:_swap_tensor_impl"
+)
+"""``torch.utils.swap_tensors`` for all but class and attributes, which also takes tensors that something else refers to."""
 foreach_copy: Callable[[Sequence[Tensor], Sequence[Tensor]], object] = _object(
     Part.SHARDING, "torch:_foreach_copy_"
 )

@@ -18,13 +18,11 @@ from distroml.runtime.training.state.pretrained.outline import Outline, prefixes
 from distroml.runtime.training.state.pretrained.own_loader import has_memory
 from distroml.runtime.training.state.pretrained.reading import state_dicts
 from distroml.runtime.training.state.pretrained.refusal import refused
-from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED
+from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED, MODULE_VERSIONS
 
 PREFIXES = ("module.", "model.")
 """What names begin with where the file's model was a part of something else, which may have had other parts."""
 MAX_PREFIXES = 3
-VERSIONS = "_metadata"
-"""The attribute of a ``state_dict`` by which modules tell their older formats."""
 
 
 @dataclass
@@ -156,8 +154,8 @@ def _fill(
                 into.values[one], into.origins[one] = value, known[prefix + source]
                 if source in unused:
                     into.ignored.add(one)
-    if (versions := getattr(state, VERSIONS, None)) and not is_first():
-        setattr(into.values, VERSIONS, _versions(outline.model, into.origins, versions))
+    if (versions := getattr(state, MODULE_VERSIONS, None)) and not is_first():
+        setattr(into.values, MODULE_VERSIONS, _versions(outline.model, into.origins, versions))
 
 
 def _versions(
