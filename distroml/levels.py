@@ -185,6 +185,7 @@ FIELDS: Final[dict[str, int]] = {
     "Result.platforms": 9,
     "Result.not_finite_step": 9,
     "Checkpoint.finite": 9,
+    "Checkpoint.not_finite_step": 9,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

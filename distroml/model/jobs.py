@@ -261,6 +261,12 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         good = (c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED)
         return max((c for c in good if c.finite is not False), key=lambda c: c.step, default=None)
 
+    @property
+    def not_finite_step(self) -> int | None:
+        """The first step whose loss was NaN or infinite, as far as the log knows; ranks at work may know more."""
+        known = self.result or self.newest_checkpoint()
+        return known.not_finite_step if known else None
+
     def passed_by(self, generation: int) -> int:
         """The step below which ``generation`` can no longer commit; -1 if there is none.
 

@@ -40,6 +40,8 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """The newest request for a checkpoint (``Job.save_request``) that its ranks had agreed on by then."""
     finite: bool | None = None
     """Whether its weights, its optimizers' state and the loss of its step are finite; None: not known."""
+    not_finite_step: int | None = None
+    """The first step up to its own whose loss was NaN or infinite."""
 
 
 class Basis(StrEnum):

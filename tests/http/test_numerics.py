@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from distroml.cli.incidents import print_incidents
 from distroml.cli.jobs import show_job
-from distroml.commands import FinishRun
+from distroml.commands import CancelJob, FinishRun
 from distroml.http.views.jobs import facts_of, job_view
 from distroml.model import JobStatus, PlatformUse, Result
 from distroml.runtime.history.newest import Newest
@@ -65,4 +65,8 @@ def test_nothing_failed_is_said_only_of_a_finite_job(
     report = node.reports["a"].report
     workers = tuple(replace(one, not_finite_step=11) for one in report.workers)
     node.reports["a"] = Observed(replace(report, workers=workers))
+    assert said() == f"{none_lost}The loss was first not finite at step 11.\n"
+    node.apply(commit(20, finite=False, not_finite_step=11))
+    node.apply(CancelJob(job_id="job-1", reason="enough"))
+    node.reports.clear()
     assert said() == f"{none_lost}The loss was first not finite at step 11.\n"

@@ -9,7 +9,7 @@ UTC with milliseconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Annotated, TypedDict
 
@@ -338,14 +338,9 @@ def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) 
         "workers": _workers(job, facts),
         "metrics": metrics,
         "not_finite": not_finite(metrics),
-        "not_finite_step": _not_finite_step(job, mine),
+        "not_finite_step": job.not_finite_step
+        or (None if job.terminal else first_not_finite(mine)),
     }
-
-
-def _not_finite_step(job: Job, mine: Iterable[WorkerFact]) -> int | None:
-    if job.terminal:
-        return job.result.not_finite_step if job.result else None
-    return first_not_finite(mine)
 
 
 def with_result(job: Job, metrics: Mapping[str, float]) -> dict[str, float]:

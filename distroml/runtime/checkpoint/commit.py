@@ -22,6 +22,7 @@ from distroml.runtime.checkpoint.manifest import (
     MANIFEST_FILE,
     MAX_MANIFEST_BYTES,
     METRICS_VALUE,
+    NOT_FINITE_VALUE,
     Manifest,
     checkpoint_directory,
     compose,
@@ -208,6 +209,7 @@ def record_of(
         data: the manifest, encoded.
         metric: the metric by which checkpoints of the run are compared.
     """
+    step = manifest.values.get(NOT_FINITE_VALUE)
     return Checkpoint(
         step=manifest.step,
         epoch=manifest.epoch,
@@ -219,6 +221,7 @@ def record_of(
         shards=len(manifest.shards),
         committed_at=0.0,
         metric=metric_of(manifest, metric),
+        not_finite_step=step if type(step) is int and 0 < step <= manifest.step else None,
         refers_to=referred_directories(directory, (one.file for one in manifest.referred)),
     )
 

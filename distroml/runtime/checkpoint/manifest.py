@@ -48,6 +48,8 @@ METRICS_VALUE = "metrics"
 """Key, among a state's values, of the newest value of each metric."""
 LEDGER_VALUE = "ledger"
 """Key of the rolling digest of the sample ids that the steps consumed."""
+NOT_FINITE_VALUE = "not_finite_step"
+"""Key of the first step whose loss was NaN or infinite, if there was one."""
 _SHARD_FILE = re.compile(rf"{SHARD_FILE}\Z")
 _REFERENCE = re.compile(rf"ckpt_step_(\d{{8,12}})/{SHARD_FILE}\Z")
 

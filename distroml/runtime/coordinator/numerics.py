@@ -14,7 +14,8 @@ MAX_PLATFORMS_BYTES = 400
 
 def remarks_on(run: Running, result: Result | None) -> str:
     """What is added to the reason, each with a semicolon before it."""
-    step = result.not_finite_step if result else first_not_finite(run.ranks.values())
+    seen = run.job.not_finite_step or first_not_finite(run.ranks.values())
+    step = result.not_finite_step if result else seen
     remarks = (
         f"the loss was first not finite at step {step}" if step else "",
         _checkpoints_text(run.job),

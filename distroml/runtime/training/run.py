@@ -13,7 +13,12 @@ from torch import Tensor
 
 from distroml.model import PlatformUse
 from distroml.runtime.checkpoint.data_position import POSITION_VALUE, DataPosition
-from distroml.runtime.checkpoint.manifest import LEDGER_VALUE, METRICS_VALUE, VALUES_PREFIX
+from distroml.runtime.checkpoint.manifest import (
+    LEDGER_VALUE,
+    METRICS_VALUE,
+    NOT_FINITE_VALUE,
+    VALUES_PREFIX,
+)
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.user_code import run_values
 from distroml.runtime.training import modes
@@ -169,6 +174,8 @@ class Run:
             RUN_VALUE: more,
             **run_values(),
         }
+        if self.course.losses.first_step is not None:
+            own[NOT_FINITE_VALUE] = self.course.losses.first_step
         if position is not None:
             own[POSITION_VALUE] = msgspec.to_builtins(position)
         return StateBlob(blob.tensors | waiting, {**blob.values, **own})

@@ -45,6 +45,9 @@ def test_one_that_is_not_finite_is_not_the_best_whatever_its_metric() -> None:
     ):
         log.ok(commit(step, metric=metric, finite=finite))
     assert going(log) == [30]
+    log.ok(commit(50, metric=1.5, finite=True))
+    log.ok(commit(60, metric=4.0, finite=True))
+    assert going(log) == [10, 20, 30, 40], "a later one can still be the best"
 
 
 def ended(*finite: bool | None, **outcome: Any) -> Scene:
