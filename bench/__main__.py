@@ -37,6 +37,7 @@ BENCHMARKS = {
     "failover": "SIGKILL of the leader to the next acknowledged write, and that none is lost, beside etcd",
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
     "strategies": "memory, bytes, processor time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
+    "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",
@@ -142,6 +143,7 @@ def _module(name: str) -> ModuleType:
         "compare": "compare.command",
         "data": "data.parts",
         "http": "http_reads",
+        "memory": "memory.parts",
         "strategies": "strategies.parts",
     }
     return importlib.import_module(f"bench.{elsewhere.get(name, name)}")

@@ -13,11 +13,14 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
+from bench.memory.gauge import Gauge
 from bench.strategies.probe import Probe
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group import shared_memory
 from distroml.spec import JobSpec
 
@@ -38,6 +41,11 @@ class _Hooked(BuiltinAdapter):
 
         return LambdaLR(optimizer, factor)
 
+    def _die_if_due(self, done: int) -> None:
+        with suppress(FileNotFoundError):
+            (self.directory / f"{done}.kill").unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
 
 class Measured(_Hooked):
     """Has a ``Probe``, and shares no memory with other ranks, as if each had a host of its own."""
@@ -53,7 +61,19 @@ class Mortal(_Hooked):
     def init_distributed(self, plan: WorkerPlan) -> None:
         _after_step.append(self._die_if_due)
 
-    def _die_if_due(self, done: int) -> None:
-        with suppress(FileNotFoundError):
-            (self.directory / f"{done}.kill").unlink()
-            os.kill(os.getpid(), signal.SIGKILL)
+
+class Gauged(_Hooked):
+    """Has a ``Gauge``. For each file ``STEP.kill`` the last rank gets SIGKILL after that step, between forward and backward pass."""
+
+    _is_victim = False
+
+    def init_distributed(self, plan: WorkerPlan) -> None:
+        _after_step.append(Gauge(self.directory).after_step)
+
+    def set_up(self, dist: Dist) -> None:
+        self._is_victim, self._done = dist.rank == dist.world_size - 1, lambda: dist.step
+
+    def loss(self, outputs: Any, batch: Any) -> Tensor:
+        if self._is_victim:
+            self._die_if_due(self._done())
+        return super().loss(outputs, batch)

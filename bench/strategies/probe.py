@@ -32,19 +32,19 @@ class Probe:
 
     def __init__(self, directory: Path, steps: int) -> None:
         self._directory, self._steps = directory, steps
-        self._idle_kib = _counters("status")["RssAnon"]
+        self._idle_kib = counters("status")["RssAnon"]
         self._began = _totals()
 
     def after_step(self, done: int) -> None:
         if done == WARM_STEPS:
-            Path("/proc/self/clear_refs").write_text(_RESET_PEAK)
+            reset_peak()
             self._began = _totals()
         elif done == self._steps:
             wall_s, cpu_s, sent_bytes = (
                 (now - began) / (done - WARM_STEPS)
                 for now, began in zip(_totals(), self._began, strict=True)
             )
-            memory = _counters("status")
+            memory = counters("status")
             peak_kib = memory["VmHWM"] - memory["RssFile"] - self._idle_kib
             cost = StepCost(wall_s, cpu_s, sent_bytes, peak_kib * 1024)
             (self._directory / f"{os.getpid()}.cost").write_bytes(msgspec.json.encode(cost))
@@ -72,9 +72,15 @@ def collect(directory: Path, ranks: int) -> StepCost:
 
 def _totals() -> tuple[float, float, float]:
     # Gloo sends with writev, which counts as writing; these jobs write no files.
-    return time.monotonic(), time.process_time(), _counters("io")["wchar"]
+    return time.monotonic(), time.process_time(), counters("io")["wchar"]
 
 
-def _counters(file: str) -> dict[str, int]:
+def reset_peak() -> None:
+    """Let ``VmHWM`` begin again with what is resident now."""
+    Path("/proc/self/clear_refs").write_text(_RESET_PEAK)
+
+
+def counters(file: str) -> dict[str, int]:
+    """The numbers in a file of ``/proc/self``, by name."""
     text = Path("/proc/self", file).read_text()
     return {name: int(value) for name, value in re.findall(r"(?m)^(\w+):\s+(\d+)", text)}

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
+from bench.memory.gauge import Gauge
 from bench.players import take_orders
 from bench.processes import die_with_parent
 from bench.strategies.probe import Probe
@@ -20,8 +21,8 @@ from bench.torchrun_ddp import Training
 from distroml.spec import JobSpec, parse_spec
 
 
-async def train(side: str, spec_json: str, directory: str) -> float:
-    """Train to the end, with probes that write to ``directory``; returns the last loss."""
+async def train(side: str, spec_json: str, directory: str, gauged: bool = False) -> float:
+    """Train to the end, with probes or gauges that write to ``directory``; returns the last loss."""
     spec = parse_spec(spec_json.encode())
     losses: multiprocessing.SimpleQueue[float] = multiprocessing.SimpleQueue()
     with tempfile.TemporaryDirectory(dir=directory) as place:
@@ -29,7 +30,7 @@ async def train(side: str, spec_json: str, directory: str) -> float:
         def live(rank: int) -> None:
             die_with_parent()
             dist.init_process_group("gloo", f"file://{place}/meet", rank=rank, world_size=ranks)
-            losses.put(_train(side, spec, Path(directory)))
+            losses.put(_train(side, spec, Path(directory), gauged))
             dist.barrier()
 
         ranks = spec.resources.workers
@@ -37,8 +38,8 @@ async def train(side: str, spec_json: str, directory: str) -> float:
     return float(sum(losses.get() for _ in range(ranks)) / ranks)
 
 
-def _train(side: str, spec: JobSpec, directory: Path) -> float:
-    probe = Probe(directory, spec.steps or 0)
+def _train(side: str, spec: JobSpec, directory: Path, gauged: bool) -> float:
+    probe = Gauge(directory) if gauged else Probe(directory, spec.steps or 0)
     prepare = shard if side == "FSDP2" else None
     training = Training(spec, dist.get_rank(), dist.get_world_size(), prepare)
     module, optimizer = training.model, training.optimizer

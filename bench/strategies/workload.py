@@ -29,17 +29,22 @@ class Gpt(Struct, frozen=True):
     width: int
     layers: int
     steps: int
+    context: int = CONTEXT
+
+    @property
+    def block_parameters(self) -> int:
+        return 12 * self.width**2 + 13 * self.width
+
+    @property
+    def parameters(self) -> int:
+        return self.layers * self.block_parameters + (VOCABULARY + self.context + 2) * self.width
 
     def __str__(self) -> str:
-        block = 12 * self.width**2 + 13 * self.width
-        parameters = self.layers * block + (VOCABULARY + CONTEXT + 2) * self.width
-        return (
-            f"a GPT of {parameters / 1e6:.3g} million parameters, {BATCH * CONTEXT} tokens a step"
-        )
+        return f"a GPT of {self.parameters / 1e6:.3g} million parameters, {BATCH * self.context} tokens a step"
 
     def spec(self, adapter: str, directory: Path, workers: int, **fields: Any) -> JobSpec:
         """A job without checkpoints for a class of ``bench.strategies.adapter``, whose files are in ``directory``."""
-        model = {"width": self.width, "layers": self.layers, "context": CONTEXT}
+        model = {"width": self.width, "layers": self.layers, "context": self.context}
         document = {
             "entrypoint": f"bench.strategies.adapter:{adapter}",
             "model": "transformer",
