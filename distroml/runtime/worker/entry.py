@@ -41,8 +41,10 @@ from distroml.runtime.training.dist import VACATE
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
 from distroml.runtime.training.leftovers import explaining_ddp_leftovers
+from distroml.runtime.training.state.first_weights import OtherWeights
 from distroml.runtime.training.state.spilled import spill_to
 from distroml.runtime.worker import program
+from distroml.runtime.worker.first_checkpoint import first_checkpoint
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
 from distroml.runtime.worker.prepared import Prepared, prepare
@@ -139,12 +141,15 @@ class Worker:
             Exception: anything but a broken collective.
         """
         self._become_program()
-        self.prepared = prepare(self.plan, self._tell_preparing)
+        self.prepared = prepare(self.plan, self._tell_preparing, self._first_weights())
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
             self.link.phase(Position(0, WorkerPhase.SPARE, 0, 0))
         while True:
-            finished = self._one_generation(self.prepared)
+            self.join, group = self.orders.wait_for_join()
+            if not self.prepared.take_first_weights(self._first_weights()):
+                self._prepare_again()
+            finished = self._one_generation(self.prepared, self.join, group)
             if finished is not None:
                 return finished
             if self.prepared.is_spent:
@@ -156,9 +161,12 @@ class Worker:
         checkpointer, left_at = self.prepared.checkpointer, self.prepared.left_at
         self.prepared = None
         gc.collect()
-        self.prepared = prepare(self.plan, lambda: None)
+        self.prepared = prepare(self.plan, lambda: None, self._first_weights())
         self.prepared.committed = lambda: self.orders.committed
         self.prepared.checkpointer, self.prepared.left_at = checkpointer, left_at
+
+    def _first_weights(self) -> OtherWeights | None:
+        return first_checkpoint(self.plan, self.join, self.link)
 
     def _become_program(self) -> None:
         """Set up the job's secrets and code, before anything of the user's is imported."""
@@ -172,12 +180,11 @@ class Worker:
         program.run_as(spec.entrypoint)
         self._is_program = True
 
-    def _one_generation(self, prepared: Prepared) -> Finished | None:
+    def _one_generation(self, prepared: Prepared, join: Join, group: RankGroup) -> Finished | None:
         """Take part in the next generation. Returns the run's outcome if the run ends with it."""
-        self.join, group = self.orders.wait_for_join()
         bereft = False
         membership = Membership(
-            self.join,
+            join,
             group,
             prepared,
             self.link,

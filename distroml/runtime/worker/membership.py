@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -111,22 +112,13 @@ class Membership:
         self._tell(WorkerPhase.RESTORING)
         # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.
         seed_build(self._spec.seed, "set_up")
-        self._prepared.adapter.set_up(self._dist)
+        self._prepared.set_up(self._dist)
         source = open_source(self._prepared, self._dist)
         self._total_steps = self._spec.steps
         if self._total_steps is None and source.batches_per_epoch is not None:
             self._total_steps = self._spec.hyperparameters.epochs * source.batches_per_epoch
         run = self._settle(source)
-        also, optimizers = self._prepared.adapter.trained_beside(run.state)
-        self._dist.attach(
-            run.state,
-            self._spec,
-            least_samples=self._prepared.least_samples,
-            also=also,
-            optimizers=optimizers,
-            line=line,
-            strategy=strategy,
-        )
+        self._attach(run)
         self._tell(WorkerPhase.TRAINING)
         training = self._training(run, source)
         flags = training.train()
@@ -139,6 +131,20 @@ class Membership:
         if flags & VACATE and not flags & STOP and training.checkpointer is None:
             training.checkpointer = self._checkpointer()
         return self._finish(training, stopped=bool(flags))
+
+    def _attach(self, run: Run) -> None:
+        """Train the run's model from now on, in place of any other."""
+        self._dist.close()
+        also, optimizers = self._prepared.adapter.trained_beside(run.state)
+        self._dist.attach(
+            run.state,
+            self._spec,
+            least_samples=self._prepared.least_samples,
+            also=also,
+            optimizers=optimizers,
+            line=self._prepared.strategy.seat.line,
+            strategy=self._prepared.strategy,
+        )
 
     def _device_group(self) -> DeviceGroup | None:
         """The process group for the ranks' GPUs, if there are several ranks and they have GPUs."""
@@ -189,6 +195,7 @@ class Membership:
             save_request=self._save_request,
             on_first_step=self._on_first_step,
             data_waits=WaitMeter(self._link.data_waits.waited_s),
+            replicas=replace(self._settlement.replicas, attach=partial(self._attach, run)),
         )
 
     def _checkpointer(self) -> Checkpointer:
@@ -239,6 +246,8 @@ class Membership:
             stopped=stopped,
             ended_early=training.ended_early,
             checkpoint_step=checkpoint_step,
+            platforms=run.course.platforms,
+            not_finite_step=run.course.losses.at_the_end,
         )
 
     # --- telling -----------------------------------------------------------------------------------------------
