@@ -22,7 +22,7 @@ from distroml.runtime.training.state.at_rest import from_store, to_store
 from distroml.runtime.training.state.tensor_bytes import flat_bytes
 from distroml.runtime.training.state.train_state import StateBlob
 
-ROUND_BYTES = 8 * 1024 * 1024
+ROUND_BYTES = 16 * 1024 * 1024
 """Sent at once: bounds the memory that a transfer needs beside the state itself."""
 FIRST_BYTES = 64 * 1024
 """Size of the first message, which holds the sizes and as much of the header as fits."""
