@@ -7,7 +7,6 @@ model's loader does with them, and ``verdict`` tells a new head from a wrong fil
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -59,22 +58,31 @@ def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
 def untie(model: nn.Module, file: str) -> None:
     """Part the tied weights of a model of Hugging Face that differ in ``file``, as ``from_pretrained`` does.
 
-    Flan-T5 needs this: its configuration cannot say that its head is not tied. What is wrong with the file is told when it is
-    loaded.
+    A worker that cannot read the file would load a checkpoint's two tensors into one. That shows if the optimizer has both. So
+    frozen ones are only parted where such a worker can tell that it needs the file.
+
+    Raises:
+        InvalidSpec: it needs the file, and cannot read it.
     """
     if is_first() or not any(is_instance(one, hugging_face.MODEL) for one in model.modules()):
         return
     path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
-    scopes = tuple(outline.prefixes[one] for one in outline.transformers)
-    with suppress(InvalidSpec):
-        if (adapter_file := adapter_at(path, model)) is not None:
-            path = SavedAdapter(outline, adapter_file).base() or path
-        for first, name in _not_tied(outline.own, placed(outline, path)):
-            tied, holder = outline.own[name], outline.holder(name)
-            if name.startswith(scopes) and isinstance(tied, nn.Parameter):
-                parted = nn.Parameter(torch.zeros_like(tied), tied.requires_grad)
-                setattr(outline.modules[holder], name[len(holder) :], parted)
-                say(f"{FIELD}: {name} differs from {first} in the file, so they are not tied")
+    scopes = {outline.prefixes[at]: one for at, one in outline.transformers.items()}
+    in_doubt = tuple(at for at, one in scopes.items() if hugging_face.leaves_ties_to_file(one))
+    try:
+        adapter_file = adapter_at(path, model)
+        base = path if adapter_file is None else SavedAdapter(outline, adapter_file).base()
+        pairs = [] if base is None else list(_not_tied(outline.own, placed(outline, base)))
+    except InvalidSpec:
+        if in_doubt:
+            raise
+        return  # it is told when the file is loaded
+    for first, name in pairs:
+        tied, holder = outline.own[name], outline.holder(name)
+        if name.startswith(tuple(scopes) if tied.requires_grad else in_doubt):
+            parted = nn.Parameter(torch.zeros_like(tied), tied.requires_grad)
+            setattr(outline.modules[holder], name[len(holder) :], parted)
+            say(f"{FIELD}: {name} differs from {first} in the file, so they are not tied")
 
 
 class _Weights(Mapping[str, Any]):
@@ -156,6 +164,8 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
     parts = (root for root in given.roots if not all(name.startswith(root) for name in own))
     notes += [f"the file is for '{root[:-1]}' of the model" for root in parts]
     notes += [_in_words(name, own, given, found) for name in found.mismatched]
+    taken = mapped.keys() - loaded.unexpected - outline.model.state_dict().keys()
+    notes += _listed("left to the model's own loader", sorted(str(given.origins[n]) for n in taken))
     unused = {given.origins.get(name, name) for name in loaded.unexpected}
     return values, notes + _listed("not used", sorted(map(str, unused)))
 

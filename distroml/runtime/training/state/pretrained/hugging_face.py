@@ -85,6 +85,12 @@ def ignored(model: Any, names: Collection[str], *, are_missing: bool) -> set[str
     return set(names) - (keys.missing_keys if are_missing else keys.unexpected_keys)
 
 
+def leaves_ties_to_file(model: Any) -> bool:
+    """Whether it is of the later T5 family, whose configurations always tie a head that their files do not."""
+    config = model.config
+    return config.model_type == "mt5" or not getattr(config, "scale_decoder_outputs", True)
+
+
 def was_loaded(model: Any) -> bool:
     """Whether ``from_pretrained`` has made it."""
     return hasattr(model, "_weight_conversions")

@@ -54,7 +54,10 @@ def watched(
         writes: whether tensors that have memory are changed.
     """
     loaded, reports = Loaded(), []
-    handle = model.register_load_state_dict_post_hook(lambda _, keys: reports.append(keys))
+    # A scripted module refuses hooks, although its loader runs them.
+    handle = nn.Module.register_load_state_dict_post_hook(
+        model, lambda _, keys: reports.append(keys)
+    )
     try:
         with _Copies(own, loaded, writes=writes), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "for .*: copying from a non-meta parameter")

@@ -83,6 +83,8 @@ class Verdict:
 
     def _may_be_new(self, name: str) -> bool:
         outline, value = self._outline, self._outline.own[name]
+        if name in self._found.mismatched and not _size([self._found.mismatched[name]]):
+            return False  # it was saved while its elements were spread over ranks
         if not name.startswith(self._roots):
             return True
         part, inner = self._part(name), self._relative(name)

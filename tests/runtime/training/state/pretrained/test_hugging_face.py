@@ -11,6 +11,7 @@ import safetensors.torch
 import torch
 from torch import nn
 
+from distroml.errors import InvalidSpec
 from distroml.runtime.training.state.weights_file import load_weights, untie
 from tests.runtime.training.state.pretrained.loading import assert_same, loaded, named, saved
 from tests.runtime.training.state.pretrained.test_torch_models import Wrapper, parts
@@ -122,6 +123,12 @@ def test_a_head_that_is_not_tied_in_the_file_is_untied(tmp_path: Path) -> None:
 
     reference = transformers.T5ForConditionalGeneration.from_pretrained(tmp_path)
     assert_same(loaded(build, tmp_path), reference)
+    flan = partial(tiny, "T5ForConditionalGeneration", tie_word_embeddings=False)
+    untie(frozen := flan().requires_grad_(False), str(tmp_path))
+    assert frozen.lm_head.weight is not frozen.shared.weight
+    with pytest.raises(InvalidSpec, match="does not exist on this node"):
+        untie(flan(), str(tmp_path / "gone"))
+    untie(tiny("GPT2LMHeadModel"), str(tmp_path / "gone"))  # may go on from a checkpoint
 
 
 # --- LoRA ------------------------------------------------------------------------------------------------------------

@@ -79,6 +79,11 @@ def test_a_head_may_be_new_and_is_named(
         (mlp(4, 8, 8, 2), mlp(4, 8, 2), "2.bias is only in the file"),
         (mlp(4, 8, 2), mlp(4, 8, 8, 2), "1.bias is float[2] in the file and float[8] here"),
         (nn.Linear(8, 3), net(out=nn.Linear(8, 3)), "is only in this job's model"),
+        (
+            net().state_dict() | {"head.weight": torch.empty(0)},
+            net(head=nn.Linear(8, 3, bias=False)),
+            "head.weight is float[0] in the file",
+        ),
         (mlp(3, 3), net(), "0.bias is only in the file"),
         (net(), parts(a=net(), b=net()), "fits both 'a' and 'b'"),
         ({"net": net().state_dict(), "ema": net().state_dict()}, net(), "['net'] and ['ema']"),
@@ -152,11 +157,12 @@ def test_modules_convert_their_older_formats(tmp_path: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm.*:FutureWarning")
-def test_the_old_names_of_weight_norm(tmp_path: Path) -> None:
+def test_the_old_names_of_weight_norm(tmp_path: Path, log: list[str]) -> None:
     theirs, x = nn.Sequential(nn.utils.weight_norm(nn.Linear(2, 3), "weight")), torch.ones(2)
     file = saved(parts(module=theirs), tmp_path)
     model = loaded(lambda: nn.Sequential(parametrizations.weight_norm(nn.Linear(2, 3))), file)
     assert torch.equal(model(x), theirs(x))
+    assert named(log, "left to the model's") == {"module.0.weight_g", "module.0.weight_v"}
 
 
 def test_hooks_may_resize_and_see_the_loaded_weights(tmp_path: Path) -> None:
@@ -179,6 +185,15 @@ def test_hooks_may_resize_and_see_the_loaded_weights(tmp_path: Path) -> None:
     assert model.embed.weight.eq(0.5).all()
     with torch.device("meta"):
         assert "its loader changes embed.weight by mul_" in refusal(build(halve), file)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize("trace", [False, True])
+def test_a_scripted_model_takes_a_file(trace: bool, tmp_path: Path) -> None:
+    theirs, plain = mlp(4, 8, 5), mlp(4, 8, 3)
+    model = torch.jit.trace(plain, torch.ones(4)) if trace else torch.jit.script(plain)
+    assert load_weights(model, str(saved(theirs, tmp_path))) == 2
+    assert_same(model, theirs, but=("1.",))
 
 
 def test_lazy_modules_take_their_shapes_from_the_file(tmp_path: Path, log: list[str]) -> None:
