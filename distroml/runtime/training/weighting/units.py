@@ -32,7 +32,7 @@ class Unit(NamedTuple):
     @classmethod
     def of(cls, share: Share) -> Unit:
         is_usual = share.counted in (0, share.samples)
-        return cls() if is_usual else cls(share.samples, share.counted)
+        return cls() if is_usual else cls(float(share.samples), float(share.counted))
 
     def as_samples(self, counted: float) -> float:
         return counted * self.samples / self.counted
