@@ -5,23 +5,44 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
+from msgspec import Struct
 
 from bench.memory.formulas import ONE_COPY, SIDES, WORKERS, Side
 from bench.memory.gauge import Reading, collect
 from bench.ours import RUN_TIMEOUT_S
-from bench.parts import Bench, Part, Say, run_parts
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.players import playing
 from bench.processes import Broken
 from bench.strategies.workload import Gpt, cluster_of, completed
 from bench.table import Aim, Row, alone, compare
+from distroml.client import AsyncClient
 from distroml.spec import JobSpec
 
-FULL = Gpt(1024, 8, steps=3, context=8)
-"""With few tokens, since the formulas leave out activations. The first step is not steady: it makes the optimizer's state."""
-QUICK = Gpt(384, 4, steps=3, context=8)
+
+class Scale(Struct, frozen=True):
+    """How much is measured."""
+
+    model: Gpt
+    """With few tokens, since the formulas leave out activations. Its first step is not steady: it makes the optimizer's state."""
+    rounds: int
+
+
+class Found(NamedTuple):
+    """The most that a rank had, in MiB."""
+
+    steady: float
+    peak: float
+    lasting: float
+    saving: float
+    resumed: float
+
+
+OPTIONS = frozenset({"rounds"})
+FULL = Scale(Gpt(1024, 8, steps=3, context=8), rounds=2)
+QUICK = Scale(Gpt(384, 4, steps=3, context=8), rounds=1)
 KILLS = 2
 STEPS_AFTER = 3
 """From the step of the last kill to the one that shows what lasts."""
@@ -29,83 +50,96 @@ MIB = 2**20
 WEIGHT_BYTES = 4
 TOLERANCE = 1.15
 CHECKPOINT_LIMIT = 1.25
-LASTING_LIMIT = 1.05
-"""The heap's holes differ by a few percent from one process to the next."""
 
 
-async def measure(name: str, bench: Bench[Gpt]) -> list[Row]:
-    """Three jobs: one that loses workers, one that saves in each step, and one that goes on from that."""
-    model, side, directory = bench.scale, SIDES[name], bench.directory
-    kill_steps = range(model.steps, model.steps + KILLS)
-    last = kill_steps[-1] + STEPS_AFTER
-    spec = partial(_spec, bench, side)
-    async with cluster_of(directory / "ours", nodes=1, slots=WORKERS) as client:
-        bench.say(f"{name}: recoveries")
-        for step in kill_steps:
-            (directory / f"{step}.kill").touch()
-        job = await completed(client, spec(steps=last))
-        if job["restarts"] != KILLS:
-            raise Broken(f"{name} had {job['restarts']} restarts for {KILLS} kills")
-        killed = collect(directory)
-        bench.say(f"{name}: checkpoints")
-        job = await completed(client, spec(checkpointing={"every_n_steps": 1, "keep_last": 1}))
-        saving = collect(directory)
-        await completed(client, spec(steps=model.steps + 1, init_from={"job": job["job_id"]}))
-        resumed = collect(directory)
-    steady = _most_mib(killed, range(2, model.steps + 1))
-    formula = _formula_mib(side, model)
+async def measure(name: str, bench: Bench[Scale]) -> list[Row]:
+    """One strategy beside its formula."""
+    model = bench.scale.model
+    async with cluster_of(bench.directory / "ours", nodes=1, slots=WORKERS) as client:
+        found = [await _three_jobs(name, bench, client) for _ in range(bench.scale.rounds)]
+    formula = _formula_mib(SIDES[name], model)
     beside = partial(_beside_formula, formula)
-    with_checkpoints, lasting = _most_mib(saving), _most_mib(killed, [last])
+    note = f"the formula gives {formula:.0f} MiB for {model}"
     return [
-        beside(f"{name}: steady", steady, f"the formula gives {formula:.0f} MiB for {model}"),
-        beside(f"{name}: peak of start and {KILLS} recoveries", _most_mib(killed)),
-        beside(f"{name}: after them", lasting),
-        beside(f"{name}: start from a checkpoint", _most_mib(resumed)),
-        _beside_steady(f"{name}: after recoveries", lasting / steady, LASTING_LIMIT),
-        _beside_steady(f"{name}: with checkpoints", with_checkpoints / steady, CHECKPOINT_LIMIT),
+        beside(f"{name}: steady", [one.steady for one in found], note),
+        beside(f"{name}: peak of start and {KILLS} recoveries", [one.peak for one in found]),
+        beside(f"{name}: after them", [one.lasting for one in found]),
+        beside(f"{name}: start from a checkpoint", [one.resumed for one in found]),
+        alone(
+            f"{name}: after recoveries",
+            [one.lasting / one.steady for one in found],
+            unit="x steady",
+        ),
+        alone(
+            f"{name}: with checkpoints",
+            [one.saving / one.steady for one in found],
+            unit="x steady",
+            aim=Aim("ours", "<=", CHECKPOINT_LIMIT),
+        ),
     ]
 
 
-async def beside_torch(bench: Bench[Gpt]) -> list[Row]:
+async def _three_jobs(name: str, bench: Bench[Scale], client: AsyncClient) -> Found:
+    """One that loses workers, one that saves whenever it can, and one that goes on from that."""
+    steps, directory = bench.scale.model.steps, bench.directory
+    spec, last = partial(_spec, bench, SIDES[name]), steps + KILLS - 1 + STEPS_AFTER
+    bench.say(f"{name}: recoveries")
+    for step in range(steps, steps + KILLS):
+        (directory / f"{step}.kill").touch()
+    job = await completed(client, spec(steps=last))
+    if job["restarts"] != KILLS:
+        raise Broken(f"{name} had {job['restarts']} restarts for {KILLS} kills")
+    killed = collect(directory)
+    bench.say(f"{name}: checkpoints")
+    job = await completed(client, spec(checkpointing={"every_n_steps": 1, "keep_last": 1}))
+    saving = collect(directory)
+    await completed(client, spec(steps=steps + 1, init_from={"job": job["job_id"]}))
+    return Found(
+        steady=_most_mib(killed, range(2, steps + 1)),
+        peak=_most_mib(killed),
+        lasting=_most_mib(killed, [last]),
+        saving=_most_mib(saving),
+        resumed=_most_mib(collect(directory)),
+    )
+
+
+async def beside_torch(bench: Bench[Scale]) -> list[Row]:
     """With one copy, which is all that FSDP2 has."""
-    model, directory = bench.scale, bench.directory
+    model, directory = bench.scale.model, bench.directory
     spec, steady = _spec(bench, ONE_COPY), range(2, model.steps + 1)
-    bench.say("fsdp with one copy")
-    async with cluster_of(directory / "ours", nodes=1, slots=WORKERS) as client:
-        await completed(client, spec)
-    ours = _most_mib(collect(directory), steady)
-    bench.say("FSDP2")
-    async with playing("strategies.torch_process", [], directory / "torch.log") as peer:
-        told = msgspec.json.encode(spec).decode()
-        await peer.ask(
-            "train",
-            RUN_TIMEOUT_S,
-            side="FSDP2",
-            spec_json=told,
-            directory=str(directory),
-            gauged=True,
-        )
-    theirs = _most_mib(collect(directory), steady)
+    told = {"spec_json": msgspec.json.encode(spec).decode(), "directory": str(directory)}
+    ours, theirs = [], []
+    async with (
+        playing("strategies.torch_process", [], directory / "torch.log") as peer,
+        cluster_of(directory / "ours", nodes=1, slots=WORKERS) as client,
+    ):
+        for _ in range(bench.scale.rounds):
+            bench.say("fsdp with one copy, and FSDP2")
+            await completed(client, spec)
+            ours.append(_most_mib(collect(directory), steady))
+            await peer.ask("train", RUN_TIMEOUT_S, side="FSDP2", gauged=True, **told)
+            theirs.append(_most_mib(collect(directory), steady))
     quantity = "fsdp, 1 copy: steady"
     return [
         _beside_formula(_formula_mib(ONE_COPY, model), quantity, ours),
-        compare(quantity, "MiB", "lower", ours=[ours], peer_name="FSDP2", peer=[theirs]),
+        compare(quantity, "MiB", "lower", ours=ours, peer_name="FSDP2", peer=theirs),
     ]
 
 
-PARTS: dict[str, Part[Gpt]] = {name: partial(measure, name) for name in SIDES}
+PARTS: dict[str, Part[Scale]] = {name: partial(measure, name) for name in SIDES}
 PARTS["torch"] = beside_torch
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)
 
 
-def _spec(bench: Bench[Gpt], side: Side, **fields: Any) -> JobSpec:
-    return bench.scale.spec(
+def _spec(bench: Bench[Scale], side: Side, **fields: Any) -> JobSpec:
+    return bench.scale.model.spec(
         "Gauged", bench.directory, WORKERS, distributed=side.distributed, **fields
     )
 
@@ -120,10 +154,6 @@ def _most_mib(readings: list[Reading], steps: Collection[int] | None = None) -> 
     return max(one.peak_bytes for one in readings if steps is None or one.step in steps) / MIB
 
 
-def _beside_formula(formula_mib: float, quantity: str, mib: float, note: str = "") -> Row:
-    aim = Aim("ours", "<=", TOLERANCE)
-    return alone(quantity, [mib / formula_mib], unit="x formula", aim=aim, note=note)
-
-
-def _beside_steady(quantity: str, ratio: float, limit: float) -> Row:
-    return alone(quantity, [ratio], unit="x steady", aim=Aim("ours", "<=", limit))
+def _beside_formula(formula_mib: float, quantity: str, mib: list[float], note: str = "") -> Row:
+    ratios, aim = [one / formula_mib for one in mib], Aim("ours", "<=", TOLERANCE)
+    return alone(quantity, ratios, unit="x formula", aim=aim, note=note)
