@@ -268,6 +268,8 @@ class FrameworkAdapter:
         with first.readable(for_good=True):
             optimizer = self.build_optimizer(self.spec, model)
             scheduler = self.build_scheduler(self.spec, optimizer)
+        if overrides(type(self), "new_state") and not arithmetic.is_first():
+            first.bring()  # what it does next is not watched
         self._carried.watch()
         scale = LossScale() if self.spec.precision == "fp16" else None
         state = TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)

@@ -16,7 +16,7 @@ from distroml.runtime.training.state.as_built import fingerprint, tensors_of
 from distroml.runtime.training.state.derived import derived_from, kept_by
 from distroml.runtime.training.state.memory_layout import once
 from distroml.runtime.training.state.module_names import plain_names
-from distroml.runtime.training.state.origins import descendants
+from distroml.runtime.training.state.origins import descendants, is_followed
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 if TYPE_CHECKING:
@@ -92,7 +92,8 @@ class DerivedState:
     def _search(self) -> list[Tensor]:
         first, state = self._first, self._state
         owners = (self._adapter, state.optimizer, state.scheduler)
-        return derived_from(first.used, state.model, first.origins, owners)
+        found = derived_from(first.used, state.model, first.origins, owners)
+        return [one for one in found if not one.is_meta]
 
     def _not_in_optimizers(self, tensors: list[Tensor]) -> list[Tensor]:
         if not tensors:
@@ -113,10 +114,10 @@ class DerivedState:
         state, left, owners = self._state, {id(one): one for one in tensors}, []
         for name, thing in self._carried.beside(state).items():
             parts = kept_by({"": thing}, without=[self._adapter, *state.model.modules()])
-            ids = {
-                id(one) for _, one in (tensors_of(thing) if isinstance(thing, nn.Module) else parts)
-            }
-            if ids & left.keys():
+            saved = tensors_of(thing) if isinstance(thing, nn.Module) else parts
+            storages = {one.untyped_storage() for _, one in saved if is_followed(one)}
+            ids = {key for key, one in left.items() if one.untyped_storage() in storages}
+            if ids:
                 owners.append(name)
                 left = {key: one for key, one in left.items() if key not in ids}
         roots = {"model": state.model, "optimizer": state.optimizer, "scheduler": state.scheduler}

@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, UntypedStorage, nn
+from torch import Tensor, nn
 from torch.jit import ScriptModule
 
 from distroml.errors import InvalidSpec
@@ -21,15 +21,17 @@ from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.state.as_built import tensors_of
 from distroml.runtime.training.state.derived import Relations, kept_by, relations_of, weights_of
 from distroml.runtime.training.state.hollow import fill, hollow, is_hollow
+from distroml.runtime.training.state.lending import Lender
 from distroml.runtime.training.state.meta_init import (
     Initializer,
     is_recomputed,
-    refuse_calls_on_meta,
     refuse_loose_tensors,
+    secure_others,
 )
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.origins import Origin, Origins, descendants, is_followed
-from distroml.runtime.training.state.weights_file import load_weights, weights_for
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.state.weights_file import load_weights, untie, weights_for
 
 if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
@@ -65,6 +67,7 @@ class FirstWeights:
         self.has_missed = False
         """Whether weights were used while this process could not have the right ones."""
         self._relations, self._initializer = Relations(), Initializer(self._adapter, model, {})
+        self._copies: set[Tensor] = set()
         self._given: Mapping[str, Any] | None = None
         self._given_as: dict[Tensor, str] = {}
         self._zeroed: set[Tensor] = set()
@@ -89,25 +92,40 @@ class FirstWeights:
         adapter, origins = self._adapter, Origins()
         with nullcontext() if is_first() else origins:
             model = adapter.build_model(adapter.spec)
+        built = dict(model.named_parameters(remove_duplicate=False))
+        if (start := adapter.spec.init_from) is not None and start.file is not None:
+            untie(model, start.file)
         self._forget(model)
         self.origins = origins
         if not is_first():
             self._relations = relations_of(model, origins, adapter)
             self._initializer = Initializer(adapter, model, self._relations.constants)
+            self._refuse_tied_copies(built)
         is_whole = adapter.spec.distributed.kind not in CUT_THE_MODEL
-        was_on_meta = self._leave_meta(is_whole)
+        has_used_meta = any(one.device.type == "meta" for one in origins.alive())
+        self._leave_meta(is_whole)
         if not is_first():
             self._serve_copies()
-        if was_on_meta and not is_first():
+        if has_used_meta:
             beside = self.names(without=model.modules())
-            refuse_calls_on_meta({at: one for at, one in beside if isinstance(one, nn.Module)})
+            secure_others({at: one for at, one in beside if isinstance(one, nn.Module)})
         if is_whole:
             return model.to(adapter.device)
         for buffer in model.buffers():
             fill(buffer, buffer.to(adapter.device))
         return model
 
-    def _leave_meta(self, is_whole: bool) -> bool:
+    def _refuse_tied_copies(self, built: Mapping[str, Tensor]) -> None:
+        copied = {one.source for one in self._relations.copies.values()}
+        for name, parameter in self.model.named_parameters(remove_duplicate=False):
+            if parameter is not built[name] and built[name] in copied:
+                raise InvalidSpec(
+                    f"init_from.file parts '{name}' from the weight that it is tied to, and build_model has copied the model "
+                    "before that. Make the copy in build_optimizer.",
+                    field="init_from.file",
+                )
+
+    def _leave_meta(self, is_whole: bool) -> None:
         model, device = self.model, self._adapter.device
         missing = {tensor for _, tensor in tensors_of(model) if tensor.is_meta}
         if missing:
@@ -118,19 +136,25 @@ class FirstWeights:
             for parameter in model.parameters():
                 if parameter in later:
                     hollow(parameter, device)
-        return bool(missing)
 
     def _serve_copies(self) -> None:
-        relations, own = self._relations, set(weights_of(self.model))
-        self.used = {one for some in relations.origins.values() for one in some}
-        listed = self._listed()
-        related = [one for one in (*relations.copies, *relations.computed) if one not in listed]
+        """Bring the first weights now if ``build_model`` has used some, beyond the model's ``state_dict``."""
+        relations, weights = self._relations, self._listed()
+        listed = set(weights)
+        for tensor, copy in relations.copies.items():
+            if copy.source in weights:
+                weights.add(tensor)
+        # Other tensors, such as tables of positions, are the same wherever the model is built.
+        self._copies = weights - listed
+        self.used = {one for tensor in listed for one in relations.origins.get(tensor, ())}
+        results = {origin for one, origin in relations.computed.items() if one not in listed}
         # What TorchScript does is not seen.
         is_scripted = any(isinstance(one, ScriptModule) for one in self.model.modules())
-        if related or is_scripted or descendants(self.origins.as_numbers, self.used):
-            self._bring()
-            self._follow(set())
-            self.used |= {self.origins.of(one) for one in relations.copies if one not in own}
+        if self._copies or is_scripted or descendants(results | self.origins.as_numbers, self.used):
+            self.bring()
+        self._follow(set())
+        # In the order of their making: those of the meta device get new origins, which number them in checkpoints.
+        self.used |= {self.origins.of(one) for one in relations.copies if one in self._copies}
 
     @contextmanager
     def readable(self, *, for_good: bool) -> Iterator[None]:
@@ -139,30 +163,22 @@ class FirstWeights:
         Args:
             for_good: whether what is done to the weights meanwhile stays; else a file is loaded once more.
         """
-        watched: dict[UntypedStorage, Tensor] = {}
-        for tensor in weights_of(self.model):
-            watched[tensor.untyped_storage()] = tensor
-
-        def before_use(tensors: list[Tensor]) -> None:
-            for one in tensors:
-                if (weight := watched.pop(one.untyped_storage(), None)) is not None:
-                    with torch.random.fork_rng(devices=[]):
-                        self._bring()
-                        if is_hollow(weight):
-                            fill(weight, self._value(weight).to(weight.device, copy=True))
-                    self.used.add(self.origins.of(weight))
-
-        count, self.origins.before_use = self._count, before_use
+        origins, count = self.origins, self._count
+        listed = self._listed()
+        weights = [one for one in weights_of(self.model) if one in listed or is_hollow(one)]
+        lender = Lender(weights, origins, self.bring, self._value, self.used)
+        origins.before_use = lender.before_use
         try:
-            with nullcontext() if is_first() else self.origins:
+            with nullcontext() if is_first() else origins:
                 yield
         finally:
-            self.origins.before_use = lambda tensors: None
+            origins.before_use = None
+            lender.take_back()
             self._count = self._count if for_good else count
 
     def is_copy(self, tensor: Tensor) -> bool:
-        """Whether ``build_model`` made it as a copy of one of the model's."""
-        return tensor in self._relations.copies
+        """Whether ``build_model`` made it as a copy of one in the model's ``state_dict``, and is not in there itself."""
+        return tensor in self._copies
 
     def names(self, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
         """What the adapter keeps, by the names that its code has for it."""
@@ -172,14 +188,16 @@ class FirstWeights:
 
     # --- the weights of init_from ------------------------------------------------------------------------------
 
-    def load(self, model: nn.Module, file: str) -> int:
+    def load(self, state: TrainState, file: str) -> int:
         """Make the weights of ``file`` those that the run begins with, and count them.
 
         Raises:
             InvalidSpec: it cannot be read, does not fit, or has come too late.
         """
-        if model is not self.model:  # the adapter has a ``new_state`` of its own
-            return load_weights(model, file)
+        if state.model is not self.model:  # the adapter has a ``new_state`` of its own
+            if not is_first():
+                _refuse_master_weights(state)
+            return load_weights(state.model, file)
         count = self._load() if self._count is None else self._count
         if self.has_missed:
             raise InvalidSpec(
@@ -189,7 +207,7 @@ class FirstWeights:
             )
         return count
 
-    def _bring(self) -> None:
+    def bring(self) -> None:
         """The weights are about to be used. A process that cannot have them goes on, since it may be given a later state."""
         start = self._adapter.spec.init_from
         if start is None or self._has_tried:
@@ -359,6 +377,21 @@ def first_weights(
     parameters = list(model.parameters() if wanted is None else wanted)
     yield from ((one, one.detach()) for one in parameters if not is_hollow(one))
     yield from first_weights_of(adapter).of_hollow(list(filter(is_hollow, parameters)))
+
+
+def _refuse_master_weights(state: TrainState) -> None:
+    for optimizer in optimizers_of(state).values():
+        for parameter, slots in optimizer.state.items():
+            if not isinstance(parameter, Tensor) or not isinstance(slots, dict):
+                continue
+            for slot, one in slots.items():
+                is_like = isinstance(one, Tensor) and one.shape == parameter.shape and one.any()
+                if is_like and torch.equal(one.to(parameter), parameter):
+                    raise InvalidSpec(
+                        f"init_from.file would not reach the optimizer's {slot!r}, a copy of the weights that the adapter's own "
+                        "new_state has made. Let it call super().new_state().",
+                        field="init_from.file",
+                    )
 
 
 def _put(tensor: Tensor, values: Tensor) -> None:

@@ -38,8 +38,7 @@ def fill(tensor: Tensor, values: Tensor) -> None:
         return
     # An assignment to ``data`` cannot leave the meta device.
     other = torch_compat.make_subclass(type(tensor), values, tensor.requires_grad)
-    vars(other).update(vars(tensor))
-    torch.utils.swap_tensors(tensor, other)
+    torch_compat.swap_contents(tensor, other)
     for table in () if is_first() else torch_compat.TENSOR_HOOKS:
         # The object has kept its hooks, but autograd knows them only of what is now ``other``.
         if (hooks := getattr(tensor, table)) is not None:

@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
+from torch.optim.swa_utils import AveragedModel
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.state import library_init
 from distroml.runtime.training.state.as_built import tensors_of
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.seeding import seed_all
@@ -36,13 +38,15 @@ _CONSTANT = "_distroml_constant"
 
 
 def reset(module: nn.Module) -> None:
-    """Initialize a module by its own method, under either of the names that torch's layers have for it.
+    """Initialize a module by its own method, under either of the names that torch's layers have for it, and then as
+    ``transformers`` or ``peft`` would.
 
     What a constructor has filled with one number afterwards, such as the second matrix of LoRA, gets that number again.
     """
     method = getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)
     if method is not None:
         method()
+    library_init.initialize(module)
     for tensor in _own(module).values():
         if _CONSTANT in vars(tensor):
             tensor.fill_(vars(tensor)[_CONSTANT])
@@ -91,7 +95,7 @@ class Initializer:
             with stand_ins.but_for(blanks), torch.no_grad():
                 seed_all(adapter.spec.seed, "weights", plain(path))
                 try:
-                    with _through_parametrization(model, path):
+                    with _through_parametrization(model, path), library_init.towards(model, path):
                         for name, one in around.items():
                             adapter.init_module(name, one)
                 except RuntimeError as error:
@@ -237,9 +241,11 @@ def is_recomputed(module: nn.Module, leaf: str) -> bool:
     return any(f"{leaf}_{end}" in parameter_table(module) for end in ("v", "orig"))
 
 
-def refuse_calls_on_meta(modules: Mapping[str, nn.Module]) -> None:
-    """Make these modules fail if they are called while they have no values: some of torch's functions would return garbage."""
+def secure_others(modules: Mapping[str, nn.Module]) -> None:
+    """Make modules beside the model fail if they are called without values: some of torch's functions would return garbage."""
     for name, module in modules.items():
+        if isinstance(module, AveragedModel) and module.n_averaged.is_meta:
+            module.n_averaged = torch.zeros_like(module.n_averaged, device="cpu")
         if any(one.is_meta for one in _own(module).values()):
             module.register_forward_pre_hook(partial(_check_has_values, name))
 

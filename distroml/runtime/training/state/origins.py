@@ -63,8 +63,8 @@ class Origins(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.before_use: Callable[[list[Tensor]], None] = lambda tensors: None
-        """Called before a function reads or changes the elements of these tensors."""
+        self.before_use: Callable[[str, list[Tensor]], None] | None = None
+        """Called before the function of this name reads or changes the elements of these tensors."""
         self.as_numbers: set[Origin] = set()
         """The values that have left torch, as by ``item``."""
         self._now: WeakKeyDictionary[UntypedStorage, Origin] = WeakKeyDictionary()
@@ -98,11 +98,12 @@ class Origins(TorchFunctionMode):
         kwargs = kwargs or {}
         if torch.compiler.is_compiling() or not _uses_values(func):
             return func(*args, **kwargs)
-        inputs = _tensors(*args, *kwargs.values())
-        self.before_use(inputs)
+        name, inputs = getattr(func, "__name__", ""), _tensors(*args, *kwargs.values())
+        if self.before_use is not None:
+            self.before_use(name, inputs)
         result = func(*args, **kwargs)
         if inputs and self._count < MAX_ORIGINS:
-            self._note(getattr(func, "__name__", ""), inputs, args, kwargs, result)
+            self._note(name, inputs, args, kwargs, result)
         return result
 
     def _note(self, name: str, inputs: list[Tensor], args: Any, kwargs: Any, result: Any) -> None:

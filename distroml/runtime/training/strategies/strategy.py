@@ -89,7 +89,7 @@ class Strategy(StepRules):
 
     def load_weights(self, state: TrainState, file: str) -> int:
         """Make a file's weights those that a new state begins with, and count its tensors."""
-        return first_weights_of(self.adapter).load(state.model, file)
+        return first_weights_of(self.adapter).load(state, file)
 
     def join(self, seat: Seat) -> None:
         """The ranks have met."""

@@ -27,7 +27,9 @@ from distroml.runtime.training.state import first_weights as module
 from distroml.runtime.training.state.first_weights import first_weights, first_weights_of
 from distroml.runtime.training.state.hollow import is_hollow
 from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import TrainState
 from distroml.spec import JobSpec
+from tests.runtime.strategies.deriving_adapters import WithMasters
 from tests.runtime.strategies.harness import job
 
 Code = Callable[[Any, Any], Any]
@@ -129,15 +131,32 @@ def test_a_copy_on_the_meta_device_begins_as_the_model_which_stays_hollow() -> N
     assert_close(adapter.kept(), Built(device="meta").new_state().model.state_dict())
 
 
-def test_only_what_is_read_gets_memory(saved: nn.Module, file: Path) -> None:
-    def read(_: Any, model: Any) -> Any:
+def test_a_parameter_has_memory_only_while_it_is_read(saved: nn.Module, file: Path) -> None:
+    def read(_: Any, model: nn.Module) -> Any:
         torch.optim.Adagrad(model.parameters())
-        return model[0].weight.norm().item()
+        return [
+            (one.data.norm().item(), sum(other.stride()[0] > 0 for other in model.parameters()))
+            for one in model.parameters()
+        ]
 
     adapter = Built(late=read, device="meta", strategy="fsdp", file=file)
-    model = adapter.new_state().model
-    assert adapter.kept == saved.get_parameter("0.weight").norm().item()
-    assert [name for name, one in model.named_parameters() if not is_hollow(one)] == ["0.weight"]
+    assert all(map(is_hollow, adapter.new_state().model.parameters()))
+    assert adapter.kept == [(one.norm().item(), 1) for one in saved.parameters()]
+
+
+def test_build_optimizer_may_change_weights_and_take_gradients(
+    saved: nn.Module, file: Path
+) -> None:
+    def fisher(_: Any, model: Any) -> Any:
+        model[0].bias.data.mul_(2)
+        loss = model(torch.eye(4)).square().sum()
+        return torch.autograd.grad(loss, list(model.parameters()))
+
+    adapter = Built(late=fisher, device="meta", strategy="fsdp", file=file)
+    state = adapter.new_state()
+    first_weights_of(adapter).load(state, str(file))
+    assert_close(adapter.kept, fisher(None, saved))
+    assert_close([one for _, one in first_weights(adapter, state.model)], list(saved.parameters()))
 
 
 def test_a_copy_keeps_the_digits_that_the_model_gives_up(saved: nn.Module, file: Path) -> None:
@@ -165,6 +184,21 @@ def test_a_teacher_with_weights_of_its_own_keeps_them_and_is_not_saved(file: Pat
     assert "carried" not in blob.values
 
 
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_a_copy_of_a_table_that_no_file_has_is_no_state(file: Path, device: str) -> None:
+    def make() -> nn.Module:
+        model: Any = net()
+        model.register_buffer("table", torch.ones(2), persistent=False)
+        model.register_buffer("original", model.table.clone(), persistent=False)
+        model.reset_parameters = lambda: model.table.fill_(1)
+        return model  # type: ignore[no-any-return]
+
+    adapter = Built(make, device=device, file=file)
+    state = adapter.new_state()
+    assert state.model.get_buffer("original").tolist() == [1, 1]
+    assert not adapter.serialize_state(state).values.keys() & {"carried", "model"}
+
+
 def test_what_build_model_computes_from_replaced_weights_is_refused(file: Path) -> None:
     def flat(_: Any, model: nn.Module) -> Any:
         return nn.utils.parameters_to_vector(model.parameters()).detach()
@@ -185,22 +219,61 @@ def test_an_original_keeps_its_weights_and_that_is_said(
         return copy.deepcopy(adapter.kept)
 
     adapter = Built(make, file=file)
-    first_weights_of(adapter).load(adapter.new_state().model, str(file))
+    first_weights_of(adapter).load(adapter.new_state(), str(file))
     assert "self.kept has the weights that build_model gave the model" in said[0]
 
 
 def test_a_file_that_comes_after_its_weights_were_used_is_refused(file: Path) -> None:
     late = file.with_name("late.safetensors")
     plain, copying = Built(file=late), Built(late=COPIES["deepcopy"], file=late)
-    models = [one.new_state().model for one in (plain, copying)]
+    states = [one.new_state() for one in (plain, copying)]
     file.rename(late)
-    assert first_weights_of(plain).load(models[0], str(late)) == len(models[0].state_dict())
+    assert first_weights_of(plain).load(states[0], str(late)) == len(net().state_dict())
     with pytest.raises(DistroMLError, match="before the job starts"):
-        first_weights_of(copying).load(models[1], str(late))
+        first_weights_of(copying).load(states[1], str(late))
+
+
+def test_a_new_state_of_ones_own_finds_the_weights_or_is_refused(
+    saved: nn.Module, file: Path
+) -> None:
+    class Extending(Built):
+        def new_state(self) -> TrainState:
+            state = super().new_state()
+            self.kept = copy.deepcopy(state.model)
+            return state
+
+    class Replacing(Built):
+        def new_state(self) -> TrainState:
+            model = net()
+            return TrainState(model, WithMasters(model.parameters()), module=model)
+
+    extending, replacing = Extending(file=file), Replacing(file=file)
+    extending.new_state()
+    assert_close(extending.kept.state_dict(), saved.state_dict())
+    with pytest.raises(DistroMLError, match=r"'master'.*super\(\).new_state"):
+        first_weights_of(replacing).load(replacing.new_state(), str(file))
+
+
+def test_a_copy_whose_tied_weights_the_file_parts_is_refused(tmp_path: Path) -> None:
+    import transformers
+
+    sizes = {"n_embd": 4, "n_layer": 1, "n_head": 1, "vocab_size": 8, "n_positions": 4}
+
+    def make(*, tied: bool = True) -> Any:
+        config = transformers.GPT2Config(tie_word_embeddings=tied, **sizes)
+        return transformers.GPT2LMHeadModel(config)
+
+    untied = make(tied=False)
+    untied.save_pretrained(tmp_path)
+    late = Built(make, late=COPIES["deepcopy"], device="meta", strategy="fsdp", file=tmp_path)
+    late.new_state()
+    assert_close(late.kept(), untied.state_dict())
+    with pytest.raises(DistroMLError, match=r"parts 'lm_head\.weight'.*build_optimizer"):
+        Built(make, early=COPIES["deepcopy"], file=tmp_path).new_state()
 
 
 def test_another_model_on_the_meta_device_cannot_be_called() -> None:
-    adapter = Built(early=lambda *_: nn.Linear(4, 2, bias=False, device="meta"), device="meta")
+    adapter = Built(early=lambda *_: nn.Linear(4, 2, bias=False, device="meta"))
     adapter.new_state()
     with pytest.raises(DistroMLError, match=r"self\.kept is called.*meta device"):
         adapter.kept(torch.ones(1, 4))
@@ -226,6 +299,7 @@ class Parts(nn.Module):
         super().__init__()
         self.online = nn.Linear(4, 4)
         self.target = copy.deepcopy(self.online)
+        self.recurrent = nn.LSTM(2, 2)  # it has weak references to its parameters
         self.second = nn.Linear(4, 4)
         nn.init.zeros_(self.second.weight)
         self.normed = parametrizations.weight_norm(nn.Linear(4, 4))
@@ -245,6 +319,17 @@ def test_copies_constants_and_parametrizations_survive_the_meta_device(strategy:
     assert all(one.all() and one.isfinite().all() for one in found.values())
     length, direction = (found[f"normed.parametrizations.weight.original{at}"] for at in (0, 1))
     assert_close(length, direction.norm(dim=1, keepdim=True))
+
+
+def test_an_average_that_is_made_on_it_can_be_updated() -> None:
+    def average(_: Any, model: nn.Module) -> Any:
+        with torch.device("meta"):
+            return AveragedModel(model)
+
+    adapter = Built(early=average, device="meta")
+    model = adapter.new_state().model
+    adapter.kept.update_parameters(model)
+    assert_close(adapter.kept(torch.eye(4)), model(torch.eye(4)))
 
 
 def test_hooks_and_attributes_survive_it() -> None:
