@@ -14,12 +14,16 @@ import distroml
 from tests.runtime.training.generated import data, models, program
 from tests.runtime.training.generated.job import VARIABLE, job_of
 from tests.runtime.training.generated.order import DIGEST, LOADERS, loader_batches
+from tests.runtime.training.generated.seconds import second_of
 
 JOB = job_of(os.environ[VARIABLE])
-SHAPE = data.SHAPES[JOB.shape]
+SHAPE, SECOND = data.SHAPES[JOB.shape], second_of(JOB.second)
+BEFORE, AFTER = SECOND.before, SECOND.after
 NEEDS_STEP = (
     JOB.own_step
     or JOB.declares == "count"
+    or JOB.warms_up
+    or JOB.skips_updates
     or JOB.penalty
     or JOB.second
     or JOB.clip in ("dist", "torch")
@@ -38,13 +42,14 @@ class Stream(torch.utils.data.IterableDataset):
 
 
 class Adapter(distroml.FrameworkAdapter):
-    second: nn.Module | None = None
+    second: Any = None
+    steps = 0
 
     def build_model(self, spec: Any) -> nn.Module:
         with torch.device("meta") if JOB.meta else contextlib.nullcontext():
             model = models.network(JOB)
-        if JOB.second not in ("", "late_reference"):
-            self.second = program.build_second(JOB, model)
+        if not SECOND.is_late:
+            self.second = SECOND.build(model)
         return model
 
     if JOB.meta:
@@ -98,8 +103,8 @@ class Adapter(distroml.FrameworkAdapter):
     if JOB.optimizer != "of_spec":
 
         def build_optimizer(self, spec: Any, model: nn.Module) -> Any:
-            if JOB.second == "late_reference":
-                self.second = program.build_second(JOB, model)
+            if SECOND.is_late:
+                self.second = SECOND.build(model)
             return program.build_optimizer(JOB, model)
 
     if JOB.scheduler:
@@ -133,23 +138,41 @@ class Adapter(distroml.FrameworkAdapter):
         def schedule(self, state: Any) -> None:
             state.scheduler.step()
 
+    if JOB.warms_up:
+
+        def warmed(self, loss: Tensor) -> Tensor:
+            self.steps += 1
+            return loss * min(1.0, self.steps / 3)
+
     if NEEDS_STEP:
 
         def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
-            program.before_forward(JOB, state.model, self.second, dist.step)
-            state.model.zero_grad()
+            model = state.model
+            program.before_forward(JOB, model, dist.step)
+            if BEFORE:
+                BEFORE(self.second, model)
+            if not JOB.skips_updates:
+                model.zero_grad()
             scores = self.forward(state.module, batch)
-            loss = program.whole_loss(JOB, state.model, self.second, scores, batch)
-            dist.backward(
-                loss, count=program.count(JOB, batch) if JOB.declares == "count" else None
-            )
+            loss = program.whole_loss(JOB, model, self.second, scores, batch)
+            count = program.count(JOB, batch) if JOB.declares == "count" else None
+            dist.backward(self.warmed(loss) if JOB.warms_up else loss, count=count)
+            if program.updates(JOB, dist.step):
+                self.update(state, dist)
+            if JOB.scheduler == "by_hand":
+                self.schedule(state)
+            if "clamped" in JOB.traits:
+                program.clamp(model)
+            if AFTER:
+                AFTER(self.second, model)
+            return state, {}
+
+        def update(self, state: Any, dist: Any) -> None:
             if JOB.clip == "dist":
                 dist.clip(program.CLIP_NORM)
             if JOB.clip == "torch":
                 nn.utils.clip_grad_norm_(state.model.parameters(), program.CLIP_NORM)
             for optimizer in program.listed(state.optimizer):
                 optimizer.step()
-            if JOB.scheduler == "by_hand":
-                self.schedule(state)
-            program.after_update(JOB, state.model, self.second)
-            return state, {}
+            if JOB.skips_updates:
+                state.model.zero_grad()

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from distroml.spec_strategies import CASTS, METHODS
 from tests.runtime.training.generated import (
     data,
     files,
@@ -22,6 +23,7 @@ from tests.runtime.training.generated import (
 from tests.runtime.training.generated.job import LOCAL, MESHED, Death, Job
 from tests.runtime.training.generated.models import TRAITS
 from tests.runtime.training.generated.order import LOADERS, SOURCES
+from tests.runtime.training.generated.seconds import SECONDS, second_of
 
 STRATEGIES = {
     "data_parallel": 4,
@@ -57,12 +59,14 @@ def draw(seed: int) -> Job:
     job = replace(
         job,
         accumulate=min(dice.among((2, 3), 0.35, 1), batch_size // job.workers),
-        precision="bf16" if dice.chance(0.03) else "fp32",
+        precision=dice.among(("bf16", "bf16", "fp16"), 0.04, "fp32"),
+        compression=dice.among(METHODS if job.strategy == "data_parallel" else CASTS, 0.03, "none"),
         form=dice.among(("sequential", "stack")),
         blocks=tuple(_block(dice) for _ in range(dice.among((0, 1, 1, 2, 2, 3)))),
         traits=tuple(name for name in TRAITS if dice.chance(0.2 if name == "tied" else 0.05)),
         meta=dice.chance(0.25),
         file=dice.among(files.FILES, 0.35),
+        earlier=dice.among(("data_parallel", "zero", "fsdp"), 0.07),
         source=source,
         shape=dice.among(data.SHAPES, 0.5, "pairs"),
         targets=dice.among(data.TARGETS),
@@ -72,12 +76,14 @@ def draw(seed: int) -> Job:
         loss=dice.among(losses.LOSSES, 0.6, "default"),
         declares=dice.among(("count", "loss_count"), 0.3),
         penalty=dice.chance(0.04),
+        warms_up=dice.chance(0.05),
+        skips_updates=dice.chance(0.03),
         own_step=dice.chance(0.2),
         optimizer=dice.among(optimizers.OWN, 0.35) or dice.among(optimizers.OF_TORCH),
         groups=dice.among(optimizers.GROUPS, 0.4, "one"),
         scheduler=dice.among(optimizers.SCHEDULERS, 0.25),
         clip=dice.among(("of_spec", *program.CLIPS), 0.2),
-        second=dice.among(program.SECONDS, 0.18),
+        second=dice.among(SECONDS, 0.2),
         steps=dice.among((4, 5)),
     )
     if "lora" in job.layers and dice.chance(0.5):
@@ -133,7 +139,7 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
     has_hooks = any(stateful.acts_after_update(stateful.LAYERS.get(n, object)) for n in job.layers)
     if job.optimizer == "of_spec":
         changes["groups"] = "one"
-        if has_hooks or job.second == "late_reference":
+        if has_hooks or second_of(job.second).is_late:
             changes["optimizer"] = "nesterov"
     if losses.LOSSES[job.loss].hides_count:
         changes["declares"] = job.declares or "loss_count"
@@ -148,6 +154,12 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
         changes["shape"] = "longest"  # a loader must have the samples in the first dimension
     if job.source == "batches" and job.shape == "dict" and job.accumulate > 1:
         changes["source"] = "sliced_batches"  # its table may by chance have a row for each sample
+    if job.strategy == "parameter_server" and job.precision == "fp16":
+        changes["precision"] = "bf16"
+    if job.strategy in LOCAL or job.options.get("max_staleness"):
+        changes["earlier"] = ""  # these begin another algorithm
+    if job.layers & {"old_weight_norm", "pruned"}:
+        changes |= {"second": "", "meta": False}  # torch cannot copy them, nor reset them
     if job.optimizer == "two":
         changes["groups"] = "one"
     if job.optimizer in optimizers.WITHOUT_RATE:
@@ -157,9 +169,11 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
     takes_sparse = job.optimizer == "sgd" and not job.clip and not job.penalty
     if "sparse" in job.traits and (not takes_sparse or {"tied", "row_hook"} & {*job.traits}):
         changes["traits"] = tuple(one for one in job.traits if one != "sparse")
-    uses_weights = job.second in ("average_after", "averaged_model") or "clamped" in job.traits
+    uses_weights = second_of(job.second).after or "clamped" in job.traits
     if dice and job.strategy == "zero" and uses_weights and dice.chance(0.8):
         changes["options"] = job.options | {"gather_after_update": True}
+    if job.earlier and job.compression != "none":
+        changes["compression"] = "none"
     return replace(job, **changes)
 
 

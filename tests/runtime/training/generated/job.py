@@ -37,6 +37,7 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     workers: int = 2
     accumulate: int = 1
     precision: str = "fp32"
+    compression: str = "none"
     plan: tuple[str, ...] = ()
     """What the tensor plan cuts beside the first block."""
 
@@ -47,6 +48,8 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Tied and frozen weights, hooks and the like."""
     meta: bool = False
     file: str = ""
+    earlier: str = ""
+    """The strategy of another job, without transparent wrappers, that trains the first steps."""
 
     source: str = "indexed"
     shape: str = "pairs"
@@ -60,12 +63,15 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """How it says what its loss counts: by ``count`` or by ``loss_count``."""
     penalty: bool = False
     own_step: bool = False
+    warms_up: bool = False
+    """Whether a counter in the adapter scales the loss."""
+    skips_updates: bool = False
     optimizer: str = "sgd"
     groups: str = "one"
     scheduler: str = ""
     clip: str = ""
     second: str = ""
-    """A second model: a moving average or a frozen reference."""
+    """A moving average or a frozen reference."""
     steps: int = 4
 
     @property

@@ -167,6 +167,93 @@ class Relative(Descent):
         parameter.sub_(parameter.grad * parameter.square().mean().sqrt(), alpha=0.3)
 
 
+class Signs(Descent):
+    """Elementwise, and says so."""
+
+    distroml_updates_by = "element"
+
+    def direction(self, parameter: Tensor) -> Tensor:
+        mean = self.state[parameter].setdefault("mean", torch.zeros_like(parameter))
+        return 0.1 * (20 * mean.lerp_(parameter.grad, 0.5)).tanh()
+
+
+class DeclaredRows(UnitRows):
+    distroml_updates_by = "row"
+
+
+class Factored(Descent):
+    """Its state has other shapes than the parameter."""
+
+    def direction(self, parameter: Tensor) -> Tensor:
+        if parameter.dim() != 2:
+            return parameter.grad
+        state, gradient = self.state[parameter], parameter.grad
+        state["columns"] = state.get("columns", 0.1) + gradient.square().sum(0)
+        return 0.3 * gradient / state["columns"].sqrt()
+
+
+class Centralized(optim.SGD):
+    """One of torch's, with a step of its own."""
+
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for one in group["params"]:
+                if one.grad is not None and one.dim() == 2:
+                    one.grad -= one.grad.mean(1, keepdim=True)
+        super().step()
+
+
+class InLists(Descent):
+    """Keeps its momentum in a list, which its state_dict has."""
+
+    def __init__(self, groups: Groups) -> None:
+        super().__init__(groups)
+        self.places = {one: at for at, (_, one) in enumerate(self.members())}
+        self.speeds = [torch.zeros_like(one) for one in self.places]
+
+    def direction(self, parameter: Tensor) -> Tensor:
+        return self.speeds[self.places[parameter]].mul_(0.5).add_(parameter.grad)
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"speeds": self.speeds}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict({name: state[name] for name in ("state", "param_groups")})
+        self.speeds = [one.clone() for one in state["speeds"]]
+
+
+class Lookahead(optim.Optimizer):
+    """Wraps another optimizer."""
+
+    def __init__(self, groups: Groups) -> None:
+        self.inner = optim.SGD(groups, RATE, momentum=0.5)
+        super().__init__(self.inner.param_groups, self.inner.defaults)
+        self.inner.state = self.state
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        self.inner.param_groups, self.inner.state = self.param_groups, self.state
+        moved = [p for group in self.param_groups for p in group["params"] if p.grad is not None]
+        for one in moved:
+            self.state[one].setdefault("slow", one.clone())
+        self.inner.step()
+        for one in moved:
+            one.lerp_(self.state[one]["slow"].lerp_(one, 0.5), 0.5)
+
+
+def _hooked(groups: Groups) -> optim.Optimizer:
+    """Torch's own, with a hook that looks at whole gradients."""
+
+    def normalize(optimizer: optim.Optimizer, *_: object) -> None:
+        for one in (one for group in optimizer.param_groups for one in group["params"]):
+            if one.grad is not None:
+                one.grad.copy_(_unit(one.grad, None))
+
+    optimizer = optim.SGD(groups, RATE)
+    optimizer.register_step_pre_hook(normalize)
+    return optimizer
+
+
 def _adaptive(kind: type[optim.Optimizer], **options: Any) -> Callable[[Groups], optim.Optimizer]:
     return lambda groups: kind(groups, lr=ADAPTIVE_RATE, eps=EPSILON, **options)
 
@@ -206,6 +293,13 @@ OWN: dict[str, Callable[[Groups], Any]] = {
     "anchored": Anchored,
     "anchored_aside": AnchoredAside,
     "counting": Counting,
+    "signs": Signs,
+    "declared_rows": DeclaredRows,
+    "factored": Factored,
+    "centralized": lambda groups: Centralized(groups, RATE, momentum=0.5),
+    "in_lists": InLists,
+    "lookahead": Lookahead,
+    "hooked": _hooked,
     "whole_norm": WholeNorm,
     "rate_none": lambda groups: Relative(groups, lr=None),
     "no_rate": lambda groups: Relative(groups, relative=True),

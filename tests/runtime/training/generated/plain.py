@@ -17,6 +17,7 @@ from tests.runtime.training.generated.data import SHAPES, samples_of
 from tests.runtime.training.generated.files import pretrained
 from tests.runtime.training.generated.job import LOCAL, Job
 from tests.runtime.training.generated.models import network
+from tests.runtime.training.generated.seconds import second_of, tensors_of
 
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
 Order = list[list[list[int]]]
@@ -45,7 +46,7 @@ class Learner:
         generator = torch.Generator().manual_seed(0)
         for one in self.model.parameters() if nudge else ():
             one.data *= 1 + nudge * torch.randn(one.shape, generator=generator)
-        self.second = program.build_second(job, self.model) if job.second else None
+        self.second = second_of(job.second).build(self.model)
         self.optimizer = program.build_optimizer(job, self.model)
         self.scheduler = program.build_scheduler(job, self.optimizer)
         self._versions: list[list[Tensor]] = []
@@ -55,20 +56,29 @@ class Learner:
         batch = SHAPES[job.shape].collate([self.samples[number] for number in numbers])
         self._versions.append([one.detach().clone() for one in model.parameters()])
         self._use(max(0, step - job.options.get("max_staleness", 0)))
-        program.before_forward(job, model, self.second, step)
-        model.zero_grad()
+        second = second_of(job.second)
+        program.before_forward(job, model, step)
+        if second.before:
+            second.before(self.second, model)
         scores = program.forward(job, model, batch)
         loss = program.whole_loss(job, model, self.second, scores, batch)
         if program.count(job, batch) == 0:
             loss = 0 * scores.sum()
+        if job.warms_up:
+            loss = loss * min(1.0, (step + 1) / 3)
         loss.backward()
         self._use(step)
-        self._clip(optimizers)
-        for optimizer in optimizers:
-            optimizer.step()
+        if program.updates(job, step):
+            self._clip(optimizers)
+            for optimizer in optimizers:
+                optimizer.step()
+            model.zero_grad()
         if self.scheduler is not None:
             self.scheduler.step(*[loss.item()] * (job.scheduler == "plateau"))
-        program.after_update(job, model, self.second)
+        if "clamped" in job.traits:
+            program.clamp(model)
+        if second.after:
+            second.after(self.second, model)
         return loss.item()
 
     def _use(self, version: int) -> None:
@@ -84,8 +94,7 @@ class Learner:
             nn.utils.clip_grad_norm_(self.model.parameters(), program.CLIP_NORM)
 
     def tensors(self) -> list[Tensor]:
-        models = [one for one in (self.model, self.second) if one is not None]
-        return [tensor for one in models for tensor in (*one.parameters(), *one.buffers())]
+        return [*tensors_of(self.model), *tensors_of(self.second)]
 
     def result(self, numbers: dict[str, float]) -> Result:
         job = self.job

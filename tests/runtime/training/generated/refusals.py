@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.runtime.training.generated.job import LOCAL, MESHED, Job
 from tests.runtime.training.generated.order import LOADERS
+from tests.runtime.training.generated.seconds import second_of
 
 SHARDED = ("zero", "fsdp", "hsdp", *MESHED)
 SERVER = "parameter_server"
@@ -23,12 +24,12 @@ def _under(*strategies: str, has: Callable[[Job], object]) -> Callable[[Job], ob
     return lambda job: job.strategy in strategies and has(job)
 
 
-def _uses_updated_weights(job: Job) -> bool:
-    return job.second in ("average_after", "averaged_model") or "clamped" in job.traits
+def _uses_updated_weights(job: Job) -> object:
+    return second_of(job.second).after or "clamped" in job.traits
 
 
-def _reads_weights(job: Job) -> bool:
-    return job.penalty or job.second == "teacher_before" or _uses_updated_weights(job)
+def _reads_weights(job: Job) -> object:
+    return job.penalty or second_of(job.second).before or _uses_updated_weights(job)
 
 
 REFUSALS = (
@@ -75,7 +76,7 @@ REFUSALS = (
     Refusal(
         "gradients are read",
         "uses (the|a) gradient",
-        _under(*SHARDED, SERVER, has=lambda job: job.clip == "torch"),
+        _under(*SHARDED, SERVER, has=lambda job: job.clip == "torch" or job.skips_updates),
     ),
     Refusal(
         "sparse gradients",
@@ -86,6 +87,11 @@ REFUSALS = (
         "an optimizer needs all gradients",
         "optimizer WholeNorm",
         _under(*SHARDED, SERVER, has=lambda job: job.optimizer == "whole_norm"),
+    ),
+    Refusal(
+        "an optimizer that fails on slices",
+        "AnchoredAside cannot be sharded: its step fails on slices",
+        _under("tensor", "hybrid", has=lambda job: job.optimizer == "anchored_aside"),
     ),
     Refusal(
         "a hook on a sliced parameter",

@@ -31,6 +31,7 @@ ROUNDING = 2e-5
 """By how much of its size a number or a tensor may differ."""
 NUDGE, NUDGE_FACTOR = 2e-7, 20
 """A job may differ by so many times what a nudge to its first weights does to the plain loop."""
+EARLIER_STEPS = 2
 
 
 @dataclass(frozen=True)
@@ -44,14 +45,17 @@ class Verdict:
 
 
 class Ended(Exception):
-    """A run ended with an error: the first line, and the whole."""
+    """The run of a job, which may be an earlier one, ended with an error."""
+
+    def __init__(self, job: Job, error: str, story: str) -> None:
+        self.job, self.error, self.story = job, error, story
 
 
 def try_job(agent: AgentStub, job: Job) -> Verdict:
     try:
         with tempfile.TemporaryDirectory(dir=agent.directory) as directory:
-            start = job.file and files.FILES[job.file](files.pretrained(job), Path(directory))
-            return _judged(agent, job, str(start))
+            file = job.file and files.FILES[job.file](files.pretrained(job), Path(directory))
+            return _judged(agent, job, str(file))
     finally:
         agent.wait_exit(list(agent.workers.values()))
         for worker in agent.workers.values():
@@ -60,36 +64,43 @@ def try_job(agent: AgentStub, job: Job) -> Verdict:
         shutil.rmtree(agent.store_dir / "job", ignore_errors=True)
 
 
-def _judged(agent: AgentStub, job: Job, start: str) -> Verdict:
+def _judged(agent: AgentStub, job: Job, file: str) -> Verdict:
     try:
-        calm = _run(agent, job, start)
+        earlier = _run(agent, _earlier(job), file) if job.earlier else None
+        calm = _run(agent, job, file, earlier)
     except Ended as ended:
-        error, story = ended.args
-        if cause := cause_of(job, error):
-            return Verdict(job, "refused", cause, error)
-        return Verdict(job, "fault", _without_names(error), story)
-    found = _result(agent, calm)
-    if not _depends_on_cutting(job):
-        oracle, differences = "as the plain loop", _against_plain(job, found)
-    elif _has_twin(job):
-        twin = _run(agent, replace(job, strategy="data_parallel", options={}), start)
-        oracle, differences = "as data_parallel", _differences(job, found, _result(agent, twin))
-    else:
-        oracle, differences = "only finite", _differences(job, found, found)
-    if differences:
-        kind = "weights" if differences[0].startswith("'") else differences[0].split()[0]
-        return Verdict(job, "fault", f"{kind} not {oracle}", "\n".join(differences))
-    if job.is_disturbed:
-        try:
-            disturbed = _run(agent, job, start, is_disturbed=True)
-        except Ended as ended:
-            return Verdict(
-                job, "fault", f"disturbed: {_without_names(ended.args[0])}", ended.args[1]
-            )
-        if disturbed.digest != calm.digest:
-            differences = _differences(job, found, _result(agent, disturbed))
-            return Verdict(job, "fault", "disturbed: other bits", "\n".join(differences))
+        if cause := cause_of(ended.job, ended.error):
+            return Verdict(job, "refused", cause, ended.error)
+        return Verdict(job, "fault", _without_names(ended.error), ended.story)
+    found = _result(agent, calm, earlier)
+    try:
+        oracle, differences = _compared(agent, job, file, found)
+        if differences:
+            kind = "weights" if differences[0].startswith("'") else differences[0].split()[0]
+            return Verdict(job, "fault", f"{kind} not {oracle}", "\n".join(differences))
+        disturbed = _run(agent, job, file, earlier, is_disturbed=True) if job.is_disturbed else calm
+    except Ended as ended:
+        which = "disturbed" if ended.job is job else "as data_parallel"
+        return Verdict(job, "fault", f"{which}: {_without_names(ended.error)}", ended.story)
+    if disturbed.digest != calm.digest:
+        differences = _differences(job, found, _result(agent, disturbed))
+        return Verdict(job, "fault", "disturbed: other bits", "\n".join(differences))
     return Verdict(job, "right", oracle)
+
+
+def _compared(agent: AgentStub, job: Job, file: str, found: Result) -> tuple[str, list[str]]:
+    """The best thing that there is to compare a result with, and the differences."""
+    if not _depends_on_cutting(job):
+        return "as the plain loop", _against_plain(job, found)
+    if not _has_twin(job):
+        return "finite", _differences(job, found, found)
+    twin = _run(agent, replace(job, strategy="data_parallel", options={}), file)
+    return "as data_parallel", _differences(job, found, _result(agent, twin))
+
+
+def _earlier(job: Job) -> Job:
+    blocks = tuple(block.removesuffix("/checkpoint_wrapper") for block in job.blocks)
+    return replace(job, strategy=job.earlier, options={}, blocks=blocks, steps=EARLIER_STEPS)
 
 
 def _depends_on_cutting(job: Job) -> bool:
@@ -97,6 +108,7 @@ def _depends_on_cutting(job: Job) -> bool:
     return bool(
         "dropout" in job.layers
         or job.precision != "fp32"
+        or job.compression != "none"
         or ("batch_norm" in job.layers and job.workers * job.accumulate > 1)
         or (job.layers & PER_CALL and job.accumulate > 1)
     )
@@ -106,10 +118,12 @@ def _has_twin(job: Job) -> bool:
     """Whether the manual promises it the result of ``data_parallel``."""
     if job.strategy in ("data_parallel", *LOCAL) or job.options.get("max_staleness"):
         return False
+    if job.compression != "none":
+        return False
     return job.precision == "fp32" or job.strategy in ("zero", "fsdp", "hsdp")
 
 
-def _spec(job: Job, start: str) -> JobSpec:
+def _spec(job: Job, start: dict[str, str] | None) -> JobSpec:
     shrinks = job.ranks or (job.kill and not job.kill.replace)
     knobs: dict[str, Any] = {"batch_size": job.batch_size, "accumulate": job.accumulate}
     if job.clip == "of_spec":
@@ -123,39 +137,49 @@ def _spec(job: Job, start: str) -> JobSpec:
             "seed": SEED,
             "steps": job.steps,
             "precision": job.precision,
+            "compression": job.compression,
             "evaluate_every_n_steps": job.steps,
             "distributed": {"strategy": job.strategy, **job.options},
             "resources": {"workers": job.workers, "min_workers": 1 if shrinks else job.workers},
             "hyperparameters": knobs,
             "checkpointing": {"every_n_steps": 2 if job.kill else job.steps},
-            "init_from": {"file": start} if start else None,
+            "init_from": start,
         }
     )
 
 
-def _run(agent: AgentStub, job: Job, start: str, *, is_disturbed: bool = False) -> Played:
+def _run(
+    agent: AgentStub,
+    job: Job,
+    file: str,
+    earlier: Played | None = None,
+    *,
+    is_disturbed: bool = False,
+) -> Played:
     ranks, events = job.workers, []
     if is_disturbed:
         ranks = job.ranks or job.workers
         if kill := job.kill:
             events.append(Kill(kill.who, kill.step, kill.exchange, kill.replace, bereft=True))
+    start = {"job": "earlier"} if earlier else {"file": file} if file else None
+    checkpoint = earlier and earlier.checkpoint
     before, environment = set(agent.workers), agent.env
     agent.env = environment | {VARIABLE: job.text()}
     try:
-        return play(agent, _spec(job, start), *events, nodes="abcd"[:ranks])
+        return play(agent, _spec(job, start), *events, nodes="abcd"[:ranks], checkpoint=checkpoint)
     except RankFailed as failed:
         failures = [
             w.failure for key, w in agent.workers.items() if key not in before and w.failure
         ]
         first = min(failures, key=lambda one: (one.collateral, one.at))
-        raise Ended(first.error, first.traceback) from failed
+        raise Ended(job, first.error, first.traceback) from failed
     except AssertionError as error:
-        raise Ended(f"no end: {str(error).partition(chr(10))[0]}", str(error)) from error
+        raise Ended(job, f"no end: {str(error).partition(chr(10))[0]}", str(error)) from error
     finally:
         agent.env = environment
 
 
-def _result(agent: AgentStub, played: Played) -> Result:
+def _result(agent: AgentStub, played: Played, earlier: Played | None = None) -> Result:
     assert played.checkpoint is not None
     assert played.checkpoint.step == played.outcome.step
     _, blob = read_checkpoint(agent.store, played.checkpoint)
@@ -164,7 +188,8 @@ def _result(agent: AgentStub, played: Played) -> Result:
         for name, tensor in blob.tensors.items()
         if name.startswith(MODEL_PREFIX)
     }
-    numbers = {f"loss {step}": loss for step, loss in played.ranks[0].series("loss").items()}
+    losses = (earlier.ranks[0].series("loss") if earlier else {}) | played.ranks[0].series("loss")
+    numbers = {f"loss {step}": loss for step, loss in losses.items()}
     measured = {k: v for k, v in played.outcome.metrics.items() if k in ("second", "eval_loss")}
     return Result(weights, numbers | measured)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils import parametrizations
+from torch.nn.utils import parametrizations, prune
 from torch.utils.checkpoint import checkpoint
 
 from tests.runtime.training.generated.layers import Mlp
@@ -43,6 +43,10 @@ def _on_up(change: Callable[[Any], nn.Module]) -> Callable[[Mlp], nn.Module]:
     return wrap
 
 
+def _every_second(layer: nn.Linear) -> Tensor:
+    return (torch.arange(layer.in_features) % 2).expand_as(layer.weight)
+
+
 def _checkpoint_wrapper(block: nn.Module) -> nn.Module:
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
@@ -52,6 +56,8 @@ def _checkpoint_wrapper(block: nn.Module) -> nn.Module:
 RESHAPING: dict[str, Callable[[Mlp], nn.Module]] = {
     "lora": _on_up(Lora),
     "weight_norm": _on_up(parametrizations.weight_norm),
+    "old_weight_norm": _on_up(nn.utils.weight_norm),
+    "pruned": _on_up(lambda layer: prune.custom_from_mask(layer, "weight", _every_second(layer))),
     "spectral_norm": _on_up(parametrizations.spectral_norm),
     "recomputed": lambda block: Recomputed(block, reentrant=False),
     "reentrant": lambda block: Recomputed(block, reentrant=True),
