@@ -48,6 +48,12 @@ OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
 class FirstWeights:
     """Those of the model that an adapter has built last."""
 
+    # Searches of the adapter's attributes, such as that for generators, do not look into slots.
+    __slots__ = (
+        "_adapter", "_copies", "_count", "_given", "_given_as", "_has_tried", "_initializer", "_relations", "_zeroed", "derived",
+        "has_missed", "model", "of_job", "origins", "used",
+    )  # fmt: skip
+
     def __init__(self, adapter: FrameworkAdapter) -> None:
         self._adapter = adapter
         self.of_job: OtherWeights | None = None
