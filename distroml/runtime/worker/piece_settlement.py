@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+from distroml.host import own_memory
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
 from distroml.runtime.checkpoint.reader import read_manifest
@@ -103,11 +104,17 @@ class PieceSettlement(Settlement):
                 f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
             )
 
-    def _make_room(self) -> None:
-        """A new process is about to get pieces, and must not have a whole model beside them."""
-        strategy = self._prepared.strategy
-        if self._prepared.run is None and isinstance(strategy, ShardedStrategy):
+    def _make_room(self, *, keeps_pieces: bool) -> None:
+        """Pieces are about to come. Free what they replace: a new process's whole model, or pieces that make no state."""
+        strategy, run = self._prepared.strategy, self._prepared.run
+        if not isinstance(strategy, ShardedStrategy):
+            return
+        if run is None:
             strategy.drop_first_weights()
+        elif not keeps_pieces:
+            strategy.drop_pieces(run.state)
+        if not keeps_pieces:
+            own_memory.release_unused()  # a checkpoint is not read into the heap
 
     # --- from the ranks ----------------------------------------------------------------------------------------
 
@@ -128,7 +135,7 @@ class PieceSettlement(Settlement):
         common = self._pass_common(step, holder, behind, least_done)
         moves = moves_to(self._layout, version.held)
         pieces = self._pieces_at(step)
-        self._make_room()
+        self._make_room(keeps_pieces=True)
         arrived = send_pieces(self._group, moves, pieces)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
@@ -186,7 +193,7 @@ class PieceSettlement(Settlement):
         if not is_own:
             theirs = model_of(StateBlob(shapes_of(manifest), {}))
             check_same_model(theirs, prepared.outline, checkpoint)
-        self._make_room()
+        self._make_room(keeps_pieces=False)
         pieces = {
             piece: read_regions(
                 store, checkpoint, manifest, partial(self._region_of, piece, is_own)

@@ -14,6 +14,7 @@ import torch
 from distroml.runtime.training.builtin import BuiltinAdapter
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces import vote
+from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import is_hollow
 from distroml.runtime.training.strategies import sharded
 from distroml.runtime.worker import piece_settlement
@@ -35,6 +36,20 @@ class Counted(BuiltinAdapter):
         )
         storages = (one.untyped_storage() for one in tensors if not one.is_meta)
         return {"live_bytes": sum({one.data_ptr(): one.nbytes() for one in storages}.values())}
+
+
+class Reading(BuiltinAdapter):
+    """Says how many pieces it holds while it reads those of a checkpoint."""
+
+    def init_distributed(self, plan: Any) -> None:
+        read_regions = piece_settlement.read_regions
+
+        def reading(*arguments: Any) -> Any:
+            (pieces,) = (one for one in gc.get_objects() if type(one) is Pieces)
+            print(f"reads beside {len(pieces.held)} pieces", flush=True)
+            return read_regions(*arguments)
+
+        mock.patch.object(piece_settlement, "read_regions", reading).start()
 
 
 class Doubting(BuiltinAdapter):

@@ -13,7 +13,7 @@ from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 pytestmark = pytest.mark.slow
 
 
-def job_of(kind: str, strategy: str = "fsdp", **fields: Any) -> JobSpec:
+def job_of(kind: str, strategy: str = "fsdp", *, saves: bool = False, **fields: Any) -> JobSpec:
     return job(
         strategy,
         2,
@@ -22,7 +22,7 @@ def job_of(kind: str, strategy: str = "fsdp", **fields: Any) -> JobSpec:
         model_options={"hidden": 128, "layers": 4},
         dataset="synthetic",
         dataset_options={"samples": 256, "features": 8, "classes": 4},
-        checkpointing={"enabled": False},
+        checkpointing={"enabled": saves},
         **fields,
     )
 
@@ -79,3 +79,14 @@ def test_a_new_worker_that_has_dropped_its_first_weights_builds_them_again(
     assert new.parked[-1].bereft
     agent.wait_exit(agent.form(spec, run, ranks, 4))
     assert digest_of(new) == undisturbed(agent, job_of("Counted")).digest
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "pipeline"])
+def test_a_survivor_frees_its_pieces_before_it_reads_older_ones(
+    agent: AgentStub, strategy: str
+) -> None:
+    spec = job_of("Reading", strategy, saves=True, distributed={"copies": 1})
+    played = play(agent, spec, Kill(1, step=7))
+    assert played.sources == ["checkpoint of step 5"]
+    assert agent.log(played.ranks[0]).count("reads beside 0 pieces") == 2
+    assert played.digest == undisturbed(agent, job_of("Counted")).digest

@@ -138,6 +138,11 @@ class ShardedStrategy(Strategy, ABC):
                 hollow(parameter, self.adapter.device)
                 self.has_first_weights = False
 
+    def drop_pieces(self, state: TrainState) -> None:
+        """Hold none until the next ``take``, to make room for those of a checkpoint."""
+        self.kept.clear()
+        self._pieces_of(state).take({})
+
     # --- the state at rest -------------------------------------------------------------------------------------
 
     def serialize_state(self, state: TrainState) -> StateBlob:
