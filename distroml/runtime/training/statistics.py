@@ -1,45 +1,46 @@
-"""Running statistics (BatchNorm and the like): the same on all ranks, and as if the batch had not
-been sharded.
+"""What forward passes change in a model (running statistics, counts, maxima): the same on all ranks, and as if the batch had
+not been cut.
 
-Each logical shard's forward pass starts from the statistics that the step began with. Those of all shards are then
-averaged, weighted by samples and added in shard order. They are linear in each batch's statistics, so this is what
-the whole batch would have added. A step that is cut short puts back what it began with.
+Each logical shard's forward pass starts from the values that the step began with. Those of all shards are then merged in shard
+order, each by its rule (``changes``). A step that is cut short puts back what it began with.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from distroml.errors import DistroMLError
-from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
-
-MAX_CACHE_BYTES = 64 * 1024
+from distroml.runtime.training.changes.places import Places
+from distroml.runtime.training.changes.shared import Shared, shared_of
+from distroml.runtime.training.torch_compat import buffer_table
 
 
 class RunningStatistics:
     """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
 
     Non-persistent buffers are included only if they are small and keep their shape: others are
-    caches.
-
-    Elements that are equal in all shards (constants) keep their bits, and counters take the value of the first
-    shard that had samples. A shard without samples weighs nothing. Extra state is not exchanged.
+    caches. A shard without samples weighs nothing. Extra state is not exchanged.
 
     Args:
         modules: all modules of a model by name, those inside of others too.
+        places: adds attributes, and gives the rules. None: all are merged as those of BatchNorm.
     """
 
-    def __init__(self, modules: Mapping[str, nn.Module]) -> None:
+    def __init__(self, modules: Mapping[str, nn.Module], places: Places | None = None) -> None:
+        self._places = places
         self._follow(modules)
-        self._remembered = self._buffers
+        self._remembered = self._shared
         self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
         self._extra_before: list[tuple[nn.Module, Any]] = []
+        self._starts: dict[str, Tensor] = {}
+        """What the parts begin with, by path."""
+        self._parts: list[tuple[dict[str, Tensor], int]] = []
+        """What the present shard's parts have made of those that do not go on, with their samples; the earlier ones as one."""
+        self._samples = 1
 
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
         """Use the buffers that ``modules`` have now, if they have changed."""
@@ -49,115 +50,133 @@ class RunningStatistics:
     def _follow(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules, self._counts = modules, _counts(modules)
         # widest first, so that each lies at a multiple of its own size among the packed bytes
-        self._buffers = sorted(buffers_of(modules), key=lambda one: -one.first.element_size())
+        found = shared_of(modules, self._places)
+        self._shared = sorted(found, key=lambda one: -one.first.element_size())
+        self._anew = [one for one in self._shared if not one.rule.goes_on]
         self._extra = [one for one in modules.values() if _has_extra_state(one)]
-        self.size_bytes = sum(buffer.nbytes for buffer in self._buffers)
+        self.size_bytes = sum(one.nbytes for one in self._shared)
         """Packed size of one shard's statistics."""
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether ``combine`` depends on what the shards began with."""
+        return any(one.rule.needs_start or one.place.problem for one in self._shared)
 
     def remember(self) -> None:
         """Save the values at the start of a step."""
-        self._remembered = self._buffers
+        self._remembered, self._parts = self._shared, []
         if len(self._before) != self.size_bytes:
             self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
         self.pack(self._before)
         self._extra_before = [(one, copy.deepcopy(one.get_extra_state())) for one in self._extra]
+        self.start_from(self._before)
+
+    def start_from(self, packed: Tensor) -> None:
+        """Take these for the values that the shards began with."""
+        self._starts, at = {}, 0
+        for one in self._shared:
+            if one.rule.needs_start or not one.rule.goes_on:
+                self._starts[one.path] = packed[at : at + one.nbytes].clone().view(one.first.dtype)
+            at += one.nbytes
 
     def restore(self) -> None:
         """Restore the values from the start of the step."""
         for module, extra in self._extra_before:
             module.set_extra_state(copy.deepcopy(extra))
+        self._put(self._remembered, self._before)
+
+    def put(self, packed: Tensor) -> None:
+        """Undo ``pack``."""
+        self._put(self._shared, packed)
+
+    def _put(self, shared: Sequence[Shared], packed: Tensor) -> None:
         at = 0
-        for buffer in self._remembered:
-            values = self._before[at : at + buffer.nbytes].clone()
-            buffer.put(values.view(buffer.first.dtype))
-            at += buffer.nbytes
+        for one in shared:
+            one.put(packed[at : at + one.nbytes].clone().view(one.first.dtype))
+            at += one.nbytes
+
+    def begin_part(self, samples: int, *, adding: bool) -> None:
+        """A part of a shard is about to be computed.
+
+        Args:
+            adding: it is not the shard's first one.
+        """
+        self._samples = samples
+        if not adding:
+            self._parts = []
+        elif self._anew:
+            self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
+            for one in self._anew:
+                one.put(self._start_of(one))
+
+    def end_part(self) -> None:
+        """The part's forward pass is over. What a backward pass repeats of it does not count."""
+        if self._anew:
+            now = {one.path: one.flat().clone() for one in self._anew}
+            self._parts.append((now, self._samples))
+
+    def end_alone(self) -> None:
+        """Give the model what the parts have made together, in a job of one shard."""
+        parts, self._parts = self._of_parts() if len(self._parts) > 1 else {}, []
+        for one in self._anew if parts else ():
+            one.put(parts[one.path])
 
     def pack(self, target: Tensor) -> None:
-        """Copy the present values to the bytes of ``target``."""
-        at = 0
-        for buffer in self._buffers:
-            present = buffer.present()
-            target[at : at + buffer.nbytes].copy_(present.detach().reshape(-1).view(torch.uint8))
-            at += buffer.nbytes
+        """Copy the present values, merged with those of the shard's earlier parts, to the bytes of ``target``."""
+        parts, at = self._of_parts() if len(self._parts) > 1 else {}, 0
+        for one in self._shared:
+            values = parts[one.path] if one.path in parts else one.flat()
+            target[at : at + one.nbytes].copy_(values.view(torch.uint8))
+            at += one.nbytes
 
-    def combine(self, packed: Tensor, samples: list[float]) -> None:
-        """Take the mean over the shards' values.
+    def combine(self, packed: Tensor, samples: Sequence[float]) -> None:
+        """Merge the shards' values.
 
         Args:
             packed: uint8 of shape [shards, size_bytes], in shard order.
             samples: of each shard.
+
+        Raises:
+            DistroMLError: no rule covers one of them; names it.
         """
-        if not self._buffers:
+        if not self._shared:
             return
         holders = [shard for shard, count in enumerate(samples) if count > 0]
-        shares = torch.tensor([samples[shard] for shard in holders], dtype=torch.float64)
-        shares /= shares.sum()
-        packed, at = packed[holders], 0
-        for buffer in self._buffers:
+        shares = _shares([samples[shard] for shard in holders])
+        packed, at, self._parts = packed[holders], 0, []
+        for one in self._shared:
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
-            part = packed[:, at : at + buffer.nbytes].clone(memory_format=torch.contiguous_format)
-            buffer.put(_mean(part.view(buffer.first.dtype), shares))
-            at += buffer.nbytes
+            part = packed[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
+            values = self._merged(one, part.view(one.first.dtype), shares)
+            one.put(values)
+            if one.path in self._starts:  # a step may call dist.backward again
+                self._starts[one.path] = values
+            at += one.nbytes
+
+    def _of_parts(self) -> dict[str, Tensor]:
+        shares = _shares([count for _, count in self._parts])
+        merged = {}
+        for one in self._anew:
+            rows = torch.stack([part.get(one.path, one.flat()) for part, _ in self._parts])
+            merged[one.path] = self._merged(one, rows, shares)
+        return merged
+
+    def _merged(self, one: Shared, rows: Tensor, shares: Tensor) -> Tensor:
+        return one.merged(
+            self._start_of(one) if one.path in self._starts or one.rule.needs_start else rows[0],
+            rows,
+            shares,
+        )
+
+    def _start_of(self, one: Shared) -> Tensor:
+        """One that was made in this step counts as having been zero."""
+        start = self._starts.get(one.path)
+        return torch.zeros_like(one.flat()) if start is None else start
 
 
-def _mean(rows: Tensor, shares: Tensor) -> Tensor:
-    """The weighted mean, for dtypes that can be averaged; otherwise the first row."""
-    if len(rows) == 1 or not (rows.is_floating_point() or rows.is_complex()):
-        return rows[0]
-    wide = rows.to(torch.complex128 if rows.is_complex() else torch.float64)
-    mean = wide[0] * shares[0]
-    for row, share in zip(wide[1:], shares[1:], strict=True):
-        mean += row * share
-    same = (wide == wide[0]).all(dim=0)
-    return torch.where(same, wide[0], mean).to(rows.dtype)
-
-
-@dataclass(frozen=True)
-class _Buffer:
-    """A place in the model. Its module may put another tensor there in any forward pass."""
-
-    module: nn.Module
-    name: str
-    path: str
-    persistent: bool
-    first: Tensor
-    """What was there first. Values are put into this one: the memory of another may belong to something else."""
-
-    @property
-    def nbytes(self) -> int:
-        return self.first.nbytes
-
-    def present(self) -> Tensor:
-        """What is there now."""
-        tensor = buffer_table(self.module).get(self.name)
-        if tensor is None or (tensor.dtype, tensor.shape) != (self.first.dtype, self.first.shape):
-            if not self.persistent:
-                return self.first
-            raise DistroMLError(
-                f"The buffer '{self.path}' was {_form_of(self.first)} and became {_form_of(tensor)}; "
-                "register it with its final shape and type."
-            )
-        return tensor
-
-    def put(self, values: Tensor) -> None:
-        if not self.persistent and self.present() is self.first is not buffer_table(
-            self.module
-        ).get(self.name):
-            return  # a cache that has another shape by now
-        self.first.data.copy_(values.view(self.first.shape))
-        buffer_table(self.module)[self.name] = self.first
-
-
-def buffers_of(modules: Mapping[str, nn.Module]) -> Iterator[_Buffer]:
-    """Those that count as running statistics."""
-    for prefix, module in modules.items():
-        for name, tensor in buffer_table(module).items():
-            if tensor is None or not tensor.nbytes:
-                continue
-            persistent = name not in non_persistent_buffers(module)
-            if persistent or tensor.nbytes <= MAX_CACHE_BYTES:
-                path = f"{prefix}.{name}" if prefix else name
-                yield _Buffer(module, name, path, persistent, tensor)
+def _shares(samples: Sequence[float]) -> Tensor:
+    shares = torch.tensor(samples, dtype=torch.float64)
+    return shares / shares.sum()
 
 
 def _has_extra_state(module: nn.Module) -> bool:
@@ -167,7 +186,3 @@ def _has_extra_state(module: nn.Module) -> bool:
 def _counts(modules: Mapping[str, nn.Module]) -> list[int]:
     """How many buffers each module has; new ones are noticed by that."""
     return list(map(len, map(buffer_table, modules.values())))
-
-
-def _form_of(tensor: Tensor | None) -> str:
-    return "None" if tensor is None else f"{tensor.dtype} {list(tensor.shape)}"

@@ -13,13 +13,16 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from distroml.runtime.training.changes.places import places_of
+from distroml.runtime.training.changes.snapshot import Snapshot
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 _ADD = "add_param_group"
 
 
 class StepStart:
-    """The user's values, the options of the optimizers, the loss scale, and which modules were in training mode.
+    """The user's values, the options of the optimizers, the loss scale, which modules were in training mode, and the
+    attributes of layers and of the adapter.
 
     Args:
         may_repeat: an earlier attempt at this step may have been cut short, on some ranks or all.
@@ -41,6 +44,9 @@ class StepStart:
         self.options_digest = zlib.crc32(repr(list(map(numbers_of, settled))).encode())
         """Equal on ranks with the same learning rates and other options."""
         self._modes = [(module, module.training) for module in modules]
+        places = places_of(state.model)
+        trained = [module for module, _ in self._modes]
+        self._snapshot = None if places is None else Snapshot(places, trained)
 
     def put_back(self, state: TrainState) -> None:
         """Restore them. Called for each part of a batch, so that all parts begin alike."""
@@ -52,6 +58,8 @@ class StepStart:
                 group.update(_options_of(options))
         for module, training in self._modes:
             module.training = training
+        if self._snapshot:
+            self._snapshot.put_back()
 
     @contextmanager
     def adding_groups_once(self, state: TrainState) -> Iterator[None]:
@@ -65,7 +73,14 @@ class StepStart:
                 if is_usual and name in self._options:
                     vars(optimizer)[_ADD] = partial(self._add_once, name, optimizer)
                     stack.callback(vars(optimizer).pop, _ADD, None)
+                if is_usual and self._snapshot and self._snapshot.has_tensors:
+                    stack.enter_context(optimizer.register_step_pre_hook(self._release))
             yield
+
+    def _release(self, *_: object) -> None:
+        """Once parameters move, going back takes a copy of the whole state. So an average that follows them needs none here."""
+        assert self._snapshot is not None
+        self._snapshot.release_tensors()
 
     def _add_once(self, name: str, optimizer: Optimizer, param_group: dict[str, Any]) -> None:
         if isinstance(param_group["params"], Iterator):

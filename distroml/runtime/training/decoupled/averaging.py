@@ -1,7 +1,7 @@
 """The mean of what a round has changed in each worker's state, weighted by samples and added in shard order.
 
 Tensors that no worker has changed, such as frozen layers, do not travel. What has no mean (counters, plain values) is
-worker 0's.
+worker 0's, but for the sums, maxima and masks of ``counts``.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.layout.pieces import COMMON
 from distroml.runtime.training.decoupled.averaging import Averaging
+from distroml.runtime.training.decoupled.counts import Counts
 from distroml.runtime.training.decoupled.private_state import PrivateState, prefix_of
 from distroml.runtime.training.decoupled.strategy import DecoupledStrategy, optimized_names
 from distroml.runtime.training.pieces.copies import copy_to_buddies, keep
@@ -30,6 +31,7 @@ class _Round:
     start: StateBlob
     pieces: dict[int, StateBlob]
     """As they were at the start."""
+    counts: Counts
     active: int
     """The worker whose model is in the ``TrainState``."""
     resting: dict[int, StateBlob] = field(default_factory=dict)
@@ -97,7 +99,7 @@ class LocalWorkers(DecoupledStrategy):
         kept = self.kept.get(state.step, {})
         pieces = {at: kept.get(at) or copy_of(one) for at, one in self.give(state).items()}
         start = copy_of(self.adapter.serialize_state(state))
-        self._round = _Round(start, pieces, active=self.seat.shards.mine[0])
+        self._round = _Round(start, pieces, Counts(state.model), active=self.seat.shards.mine[0])
 
     @contextmanager
     def as_worker(self, state: TrainState, worker: int) -> Iterator[None]:
@@ -111,6 +113,7 @@ class LocalWorkers(DecoupledStrategy):
         self._workers[worker].put_into(state)
         try:
             yield
+            now.counts.note(worker)
         finally:
             self._workers[worker] = PrivateState.take_out(state)
 
@@ -132,12 +135,14 @@ class LocalWorkers(DecoupledStrategy):
         }
         trained = {name for name in live.tensors if name in first_names or name.endswith(OWN_SLOT)}
         changes, values = self._averaging.changes(now.start, ends, samples, trained)
+        now.counts.merge(self.seat.group, samples)
         tensors = dict(live.tensors)
         for name, (base, delta) in changes.items():
             moved = base.add_(self.outer_step(name, delta) if name in trained else delta)
             tensors[name] = moved.to(tensors[name].dtype)
         tensors |= {name: tensors[first_names[name]] for name in tied & tensors.keys()}
         self.adapter.restore_state(state, StateBlob(tensors, values))
+        now.counts.put()
         del self._round
 
     def undo_round(self, state: TrainState) -> None:

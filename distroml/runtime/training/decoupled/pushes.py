@@ -96,7 +96,8 @@ class PushRules(SoloRules):
         self._guard = WeightGuard(
             lambda name: str(
                 refusal(
-                    f"train_step or a hook of the optimizer uses the parameter '{name}' after dist.backward."
+                    f"train_step or a hook of the optimizer uses the parameter '{name}' after dist.backward.",
+                    "Update an average of the weights at the beginning of train_step, or use distributed.strategy: data_parallel.",
                 )
             )
         )

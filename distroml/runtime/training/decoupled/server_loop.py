@@ -18,6 +18,7 @@ from torch import Tensor
 
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.changes.places import places_of
 from distroml.runtime.training.decoupled.loop import DecoupledTraining, Tentative
 from distroml.runtime.training.decoupled.reports import Requests
 from distroml.runtime.training.decoupled.serving import Applied, Contribution, Serving
@@ -54,6 +55,7 @@ class ServerTraining(DecoupledTraining):
     """The newest step that was accepted since the last meeting."""
     _statistics: RunningStatistics
     _own_statistics: dict[int, Tensor]
+    _start: Tensor
 
     @property
     def _staleness(self) -> int:
@@ -106,7 +108,7 @@ class ServerTraining(DecoupledTraining):
             if place:
                 strategy.go_back(self.state, before)
             own = self._own_statistics[shard]
-            self._statistics.combine(own.unsqueeze(0), [1.0])
+            self._statistics.put(own)
             with strategy.push_rules.recording(self.state) as pushes[shard]:
                 self._compute(tentative, shard, replace(batch, batch_samples=assumed))
             self._statistics.pack(own)
@@ -166,12 +168,16 @@ class ServerTraining(DecoupledTraining):
         return not self._staleness or self._has_reached(AVERAGE_EVERY_N_STEPS)
 
     def _deal_out_statistics(self) -> None:
-        self._statistics = RunningStatistics(dict(self.state.model.named_modules()))
-        rows, shards = self.strategy.pulled.statistics, self.dist.shards
-        if rows is None or rows.shape != (shards.count, self._statistics.size_bytes):
+        model, shards = self.state.model, self.dist.shards
+        self._statistics = RunningStatistics(dict(model.named_modules()), places_of(model))
+        # Sums need a further row: what all workers began with.
+        rows, count = self.strategy.pulled.statistics, shards.count + self._statistics.needs_start
+        if rows is None or rows.shape != (count, self._statistics.size_bytes):
             shared = torch.empty(self._statistics.size_bytes, dtype=torch.uint8)
             self._statistics.pack(shared)
-            rows = shared.expand(shards.count, -1)
+            rows = shared.expand(count, -1)
+        self._start = rows[shards.count :].clone()
+        self._statistics.start_from(rows[-1])
         self._own_statistics = {shard: rows[shard].clone() for shard in shards.mine}
 
     def _collect_statistics(self, last: Applied) -> None:
@@ -179,4 +185,5 @@ class ServerTraining(DecoupledTraining):
         packed = torch.frombuffer(bytearray().join(last.statistics), dtype=torch.uint8)
         rows = packed.view(len(last.statistics), -1)
         self._statistics.combine(rows, [float(one.samples) for one in last.shards])
-        self.strategy.pulled.statistics = None if self._averages_statistics else rows
+        kept = None if self._averages_statistics else torch.cat([rows, self._start])
+        self.strategy.pulled.statistics = kept

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from distroml.errors import InvalidSpec
 from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.changes.shared import MAX_CACHE_BYTES
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.state.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of
-from distroml.runtime.training.statistics import MAX_CACHE_BYTES
 from distroml.runtime.training.strategies.strategy import Strategy
 
 

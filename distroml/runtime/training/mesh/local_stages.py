@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.mesh.buffers import Constants
 from distroml.runtime.training.mesh.elsewhere import elsewhere, with_classes
 from distroml.runtime.training.mesh.messages import Mailbox
 from distroml.runtime.training.mesh.sliced import gathered
@@ -36,6 +37,7 @@ class LocalStages:
         self._pieces, self._layout, self._transport = pieces, seat.layout, transport
         self._classes = {one: type(one) for one in pieces.parameters.values()}
         self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
+        self._constants = Constants(split.model)
         rank = seat.group.rank
         self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
         self._leaves_at = {
@@ -93,7 +95,8 @@ class LocalStages:
         for weight, leaf in self._leaves.items():
             if weight.tensor_slice is not None:  # train_step may just have frozen its layer
                 leaf.requires_grad_(weight.parameter.requires_grad)
-        return gathered(self.split.stages[stage].forward(*args, **kwargs))
+        with self._constants.checked():
+            return gathered(self.split.stages[stage].forward(*args, **kwargs))
 
     # --- weights -----------------------------------------------------------------------------------------------
 

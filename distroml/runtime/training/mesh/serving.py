@@ -111,7 +111,7 @@ class _Server:
             torch.no_grad(),
             torch.autocast(self._device.type, call.autocast, enabled=call.autocast is not None),
             self._local.computing(team, stage),
-            self._buffers.copied(buffers),
+            self._buffers.copied(buffers, is_part=False),
         ):
             for module, training in zip(self._model.modules(), call.training, strict=True):
                 module.training = bool(training)

@@ -69,11 +69,14 @@ class WeightGuard(TorchFunctionMode):
 
     Args:
         refusal: the error's text for the parameter of a name.
+        fetch: is asked first, with the tensor that is used. True: all of them are whole now, and may be used.
     """
 
-    def __init__(self, refusal: Callable[[str], str]) -> None:
+    def __init__(
+        self, refusal: Callable[[str], str], fetch: Callable[[Tensor], bool] = lambda _: False
+    ) -> None:
         super().__init__()
-        self._refusal = refusal
+        self._refusal, self._fetch = refusal, fetch
         self._names: dict[int, str] | None = None
 
     def protect(self, parameters: Mapping[str, Tensor]) -> None:
@@ -92,7 +95,10 @@ class WeightGuard(TorchFunctionMode):
         if self._names and uses_values(func):
             for one in tree_leaves((args, kwargs)):
                 if isinstance(one, Tensor) and (name := self._names.get(_storage_of(one))):
-                    raise DistroMLError(self._refusal(name))
+                    if not self._fetch(one):
+                        raise DistroMLError(self._refusal(name))
+                    self._names = {}
+                    break
         return func(*args, **kwargs or {})
 
 

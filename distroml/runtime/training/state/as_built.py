@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from distroml.runtime.training.changes.places import places_of
+from distroml.runtime.training.changes.saved import caches_of
 from distroml.runtime.training.state.hollow import is_hollow
 from distroml.runtime.training.state.memory_layout import kept_strides, once, usual_strides
 from distroml.runtime.training.state.module_names import plain_names
@@ -138,14 +140,14 @@ def apply_flags(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> No
         module.training = training.get(plain(name), module.training)
     told = changed.get("attributes", {})
     for name, module in _unwrapped(model, plain).items():
-        _set_attributes(
-            module, {**built.attributes.get(name, {}), **from_plain(told.get(name, {}))}
-        )
+        wanted = {**built.attributes.get(name, {}), **from_plain(told.get(name, {}))}
+        _set_attributes(module, wanted, _caches(model, module))
 
 
 def attributes_of(model: nn.Module, plain: Names) -> Attributes:
     """The public attributes of its modules that are numbers, text or None."""
-    found = {name: _attributes(module) for name, module in _unwrapped(model, plain).items()}
+    modules = _unwrapped(model, plain).items()
+    found = {name: _attributes(one, _caches(model, one)) for name, one in modules}
     return {name: attributes for name, attributes in found.items() if attributes}
 
 
@@ -231,11 +233,16 @@ def _unwrapped(model: nn.Module, plain: Names) -> dict[str, nn.Module]:
     return {plain(name): module for name, module in model.named_modules()}
 
 
-def _attributes(module: nn.Module) -> dict[str, Any]:
+def _caches(model: nn.Module, module: nn.Module) -> set[str]:
+    places = places_of(model)
+    return caches_of(places, module) if places and places.all else set()
+
+
+def _attributes(module: nn.Module, caches: set[str]) -> dict[str, Any]:
     return {
         name: value
         for name, value in vars(module).items()
-        if type(value) in _PLAIN and not name.startswith("_") and name != "training"
+        if type(value) in _PLAIN and not name.startswith("_") and name not in {"training", *caches}
     }
 
 
@@ -254,14 +261,15 @@ def _changed_attributes(now: Attributes, built: Attributes) -> Attributes:
     return changed
 
 
-def _set_attributes(module: nn.Module, wanted: dict[str, Any]) -> None:
+def _set_attributes(module: nn.Module, wanted: dict[str, Any], caches: set[str]) -> None:
     """Set attributes directly, bypassing ``__setattr__``. Those not ``wanted`` are deleted: the
     instance did not have them."""
-    own, now = vars(module), _attributes(module)
+    own, now = vars(module), _attributes(module, caches)
     for name in now.keys() - wanted.keys():
         del own[name]
     for name, value in wanted.items():
-        if name in now or name not in own:  # else it is something else by now, such as a tensor
+        # Else it is something else by now, such as a tensor.
+        if name in now or name not in {*own, *caches}:
             own[name] = value
 
 

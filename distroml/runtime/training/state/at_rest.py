@@ -20,6 +20,7 @@ from distroml.runtime.checkpoint.manifest import (
     STRATEGY_PREFIX,
     VALUES_PREFIX,
 )
+from distroml.runtime.training.changes import saved as saved_attributes
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
 from distroml.runtime.training.state.carried import LATE, Carried
 from distroml.runtime.training.state.module_names import parameters_by_name, plain_names
@@ -46,7 +47,7 @@ hold them all."""
 PLAIN_VALUES = frozenset(
     (
         "user", USER_EXACT, "model", "optimizer", "optimizers", "scheduler", "schedulers", "carried", "dtypes", "problems",
-        METRICS_VALUE,
+        "attributes", METRICS_VALUE,
     )
 )  # fmt: skip
 """Values of a blob that ``dump`` has made plain already, and the metrics, which others read in manifests."""
@@ -87,6 +88,8 @@ def dump(state: TrainState, carried: Carried | None = None) -> StateBlob:
     values |= _one_or_several("scheduler", schedulers)
     if carried is not None and (plain := carried.dump(state, aside)):
         values["carried"] = plain
+    if carried and carried.places and (plain := saved_attributes.dump(carried.places, aside)):
+        values["attributes"] = plain
     tensors |= aside.tensors
     stored, dtypes = all_as_stored(tensors)
     if dtypes:
@@ -134,6 +137,8 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
     state.values = from_plain(values.get(USER_EXACT, values.get("user", {})), aside, device)
     if carried is not None:
         carried.load(state, values.get("carried", {}), aside, device)
+        if carried.places:
+            saved_attributes.load(carried.places, values.get("attributes", {}), aside, device)
     return state
 
 

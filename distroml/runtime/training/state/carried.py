@@ -10,8 +10,8 @@ joins later has none yet. What was saved then waits until its own code makes one
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -23,7 +23,9 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.manifest import VALUES_PREFIX
 from distroml.runtime.control.console import say
-from distroml.runtime.training import torch_compat
+from distroml.runtime.training import arithmetic, torch_compat
+from distroml.runtime.training.changes.contents import has_state_dict, keeps_own_sums
+from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
 from distroml.runtime.training.state.as_built import (
     AsBuilt,
@@ -43,6 +45,8 @@ DATA = (DataLoader, Dataset, Sampler)
 LATE = "*"
 """Key, among the attribute states, of the names of lazily created attributes. It is not a valid
 attribute name."""
+MAX_MEMBERS = 1024
+"""A longer collection holds data, and each step would search it."""
 PATIENCE_STEPS = 100
 """For how long a state may wait for its attribute before that is logged."""
 
@@ -77,6 +81,33 @@ class Carried:
         self._waits_for: tuple[TrainState, torch.device | None] | None = None
         """What the states that wait were to be loaded with."""
         self._waits_since_step: int | None = None
+        self.places: Places | None = None
+        """What else steps change; None for the runtime's own models, and for jobs of the first arithmetic."""
+        self._things: Callable[[], dict[str, Any]] = dict
+
+    def follow(self, state: TrainState) -> TrainState:
+        """Find out what steps will change beside the weights of a new ``state``, which is returned."""
+        is_builtin = type(self._adapter).__module__.startswith("distroml.")
+        is_known = self.places is not None and self.places.model is state.model
+        if not (is_builtin or is_known or arithmetic.is_first()):
+            self._things = partial(self.beside, state)
+            self.places = Places(self._adapter, state.model, optimizers_of(state), self)
+        return state
+
+    def things(self) -> dict[str, Any]:
+        """The attributes that are carried, by name."""
+        return self._things()
+
+    def remember(self) -> Callable[[], None]:
+        """Returns what forgets the attributes that are made from now on, for a step that is done again."""
+        made, replaced, waiting = dict(self._made), set(self._replaced), dict(self._waiting)
+        waits_for = self._waits_for
+
+        def go_back() -> None:
+            self._made, self._replaced, self._waiting = dict(made), set(replaced), dict(waiting)
+            self._waits_for = waits_for
+
+        return go_back
 
     def watch(self) -> None:
         """Take note of the models that are there, before the first step.
@@ -162,6 +193,7 @@ class Carried:
             if name in found:
                 self._load(name, plain, found, aside)
             elif name in late:
+                self._check_may_wait(name)
                 inside = f"{VALUES_PREFIX}carried/{name}/"
                 own = {at: one.clone() for at, one in aside.items() if at.startswith(inside)}
                 self._waiting[name] = Waiting(plain, own)
@@ -217,6 +249,14 @@ class Carried:
                     "build_model."
                 )
 
+    def _check_may_wait(self, name: str) -> None:
+        place = self.places.get(self._adapter, name) if self.places else None
+        if place and place.is_used and not place.changes_early:
+            raise DistroMLError(
+                f"train_step uses self.{name} and makes it only afterwards, so this worker, which has joined later, would take "
+                "a step without it. Make it in build_model."
+            )
+
     def _end_waiting(self, name: str) -> None:
         assert self._waits_for is not None
         waiting, found = self._waiting.pop(name), self.beside(self._waits_for[0])
@@ -254,6 +294,8 @@ class Carried:
             if name in NOT_CARRIED:
                 continue
             inner: Mapping[Any, Any] = {}
+            if isinstance(value, (list, tuple, dict)) and len(value) > MAX_MEMBERS:
+                continue
             if isinstance(value, (list, tuple)):
                 inner = dict(enumerate(value))
             elif isinstance(value, dict):
@@ -264,6 +306,8 @@ class Carried:
 
     def beside(self, state: TrainState) -> dict[str, Any]:
         """Those that ``state`` does not have; one that has several names, by the first of them."""
+        if next(self._all(), None) is None:
+            return {}
         known = {
             id(one) for one in (*optimizers_of(state).values(), *schedulers_of(state).values())
         }
@@ -286,7 +330,7 @@ def _dump(thing: Any, built: AsBuilt | None, named: dict[str, nn.Parameter], asi
         groups = optimizer_state.groups_of(thing, named)
         tensors, values = optimizer_state.dump(thing, named, groups, aside)
     elif isinstance(thing, nn.Module):
-        if callable(getattr(thing, "persistent", None)):
+        if keeps_own_sums(thing):
             thing.persistent(True)  # else a metric of torchmetrics keeps its sums to itself
         tensors, values = model_state.dump(thing, built or AsBuilt.usual(thing), aside)
     elif isinstance(thing, LRScheduler):
@@ -313,7 +357,7 @@ def _load(
         slots = from_plain(plain["tensors"], aside)
         optimizer_state.load(thing, named, groups, slots, values, aside)
     elif isinstance(thing, nn.Module):
-        if callable(getattr(thing, "persistent", None)):
+        if keeps_own_sums(thing):
             thing.persistent(True)
         tensors = from_plain(plain["tensors"], aside)
         model_state.load(thing, built or AsBuilt.usual(thing), tensors, plain["values"], aside)
@@ -337,8 +381,7 @@ def _named(state: TrainState, found: Mapping[str, Any]) -> dict[str, nn.Paramete
 
 
 def _has_state(thing: Any) -> bool:
-    can = all(callable(getattr(thing, call, None)) for call in ("state_dict", "load_state_dict"))
-    return can and not isinstance(thing, (type, *DATA))
+    return has_state_dict(thing) and not isinstance(thing, DATA)
 
 
 def _has_parameters(module: nn.Module) -> bool:

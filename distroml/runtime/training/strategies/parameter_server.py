@@ -10,6 +10,8 @@ from torch import Tensor
 
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.layout.pieces import COMMON
+from distroml.runtime.training.changes.places import places_of
+from distroml.runtime.training.changes.rules import Rule
 from distroml.runtime.training.decoupled.pulled import PULLED_PREFIX, Pulled
 from distroml.runtime.training.decoupled.pushes import PushRules, refusal
 from distroml.runtime.training.decoupled.server_loop import ServerTraining
@@ -41,6 +43,7 @@ class ParameterServer(DecoupledStrategy):
                 "The adapter trains a model, or has an optimizer, beside those of the state.",
                 "Return them from build_model and build_optimizer.",
             )
+        _refuse_resets(state, self.spec.resources.workers)
         self.servers = Servers(state, self.spec, self.adapter.device)
         self.pulled = Pulled(self.spec.distributed.max_staleness)
         self.push_rules = PushRules(
@@ -134,3 +137,12 @@ class ParameterServer(DecoupledStrategy):
             if not torch.allclose(self.servers.served[name], values, 0, 0, equal_nan=True):
                 raise refusal(f"evaluate changed the parameter '{name}'.")
         return found
+
+
+def _refuse_resets(state: TrainState, workers: int) -> None:
+    places = places_of(state.model)
+    for place in places.all.values() if places and workers > 1 else ():
+        if place.is_shared and place.changes_late and place.rule in (Rule.SUM, Rule.TOTAL):
+            raise refusal(
+                f"A step adds to '{place.path}' and changes it after dist.backward, when it has only this worker's share."
+            )

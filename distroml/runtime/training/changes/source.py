@@ -1,0 +1,99 @@
+"""The syntax trees of functions, and the objects that names in them stand for. No code of the user's is run."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import inspect
+import linecache
+import sys
+import sysconfig
+from contextlib import suppress
+from functools import lru_cache
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+from torch import nn
+
+from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
+
+Definition = ast.FunctionDef | ast.Lambda
+UNKNOWN: Final = object()
+"""Stands for an object that only a run would show."""
+MAX_PARSED_FILES = 8
+_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+
+
+def definition_of(function: FunctionType) -> Definition | None:
+    """None if its source is not there."""
+    code = function.__code__
+    linecache.lazycache(code.co_filename, function.__globals__)
+    return _definitions(code.co_filename).get((code.co_firstlineno, code.co_name))
+
+
+@lru_cache(MAX_PARSED_FILES)
+def _definitions(file: str) -> dict[tuple[int, str], Definition]:
+    found: dict[tuple[int, str], Definition] = {}
+    with suppress(SyntaxError, ValueError):
+        waiting: list[ast.AST] = [ast.parse("".join(linecache.getlines(file)))]
+        while waiting:
+            node = waiting.pop()
+            if isinstance(node, ast.FunctionDef):
+                first = min([node.lineno, *(one.lineno for one in node.decorator_list)])
+                found[first, node.name] = node
+            elif isinstance(node, ast.Lambda):
+                found[node.lineno, "<lambda>"] = node
+            waiting += ast.iter_child_nodes(node)
+    return found
+
+
+def function_of(thing: object) -> tuple[FunctionType | None, object]:
+    """The Python function behind a callable, without decorators, and the object that it is bound to."""
+    bound = thing.__self__ if isinstance(thing, MethodType) else UNKNOWN
+    function = thing.__func__ if isinstance(thing, MethodType) else thing
+    if isinstance(function, FunctionType):
+        function = inspect.unwrap(function)
+    return function if isinstance(function, FunctionType) else None, bound
+
+
+def is_library(thing: FunctionType | type) -> bool:
+    """Whether it comes from Python or an installed package."""
+    file = getattr(sys.modules.get(thing.__module__), "__file__", None)
+    return file is None or file.startswith(_LIBRARIES)
+
+
+def is_torch(thing: FunctionType | type) -> bool:
+    """Whether it belongs to torch itself."""
+    return (thing.__module__ or "").partition(".")[0] == "torch"
+
+
+def outer_name(function: FunctionType, name: str) -> object:
+    """What a name that is no local one stands for in ``function``."""
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    if name in cells:
+        with suppress(ValueError):  # it has no value yet
+            return cells[name].cell_contents
+    return function.__globals__.get(name, vars(builtins).get(name, UNKNOWN))
+
+
+def table_of(owner: object, name: str) -> dict[str, Any]:
+    """Where an attribute of that name is kept."""
+    if isinstance(owner, nn.Module):
+        for table in (buffer_table(owner), parameter_table(owner), module_table(owner)):
+            if name in table:
+                return table
+    return getattr(owner, "__dict__", {})
+
+
+def attribute_of(owner: object, name: str) -> object:
+    """As ``getattr``, but no property is called."""
+    if owner is UNKNOWN:
+        return UNKNOWN
+    if not isinstance(owner, type) and name in (table := table_of(owner, name)):
+        return table[name]
+    found = (
+        UNKNOWN if isinstance(owner, ModuleType) else inspect.getattr_static(owner, name, UNKNOWN)
+    )
+    if isinstance(found, (staticmethod, classmethod, FunctionType)):
+        return getattr(owner, name)
+    return found
