@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 
 from distroml.runtime.control.console import say
 from distroml.runtime.training import arithmetic, step_checks
+from distroml.runtime.training.changes.places import places_of
 from distroml.runtime.training.ending import ENOUGH, StepWithdrawn
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -154,7 +155,7 @@ class Dist(Exchanges):
         self._may_shrink = spec.resources.fewest < spec.resources.workers
         self._trained = TrainedParameters({"": state.model, **(also or {})})
         self._known = self._trained.modules
-        self._statistics = RunningStatistics(self._trained.modules)
+        self._statistics = RunningStatistics(self._trained.modules, places_of(state.model))
         self._notes = NoteRows(self.shards, self._statistics)
         self._rules = strategy or StepRules(spec)
         self._watch = OptimizerWatch(knobs.clip_norm, self.device.type, self._rules.clip)
@@ -300,6 +301,7 @@ class Dist(Exchanges):
             self._undo_forward(state)
         elif part > 0:
             self._begin_again(state)
+        self._statistics.begin_part(samples, adding=part > 0)
         step.place, step.adding, step.calls = place, part > 0, 0
         step.is_one = len(step.shards) * parts == 1
         step.last = place == len(step.shards) - 1 and part == parts - 1

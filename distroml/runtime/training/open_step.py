@@ -104,6 +104,7 @@ class NoteRows:
             waited_s=waited_s,
             save_request=step.save_request,
         )
+        self._statistics.end_part()
         self._statistics.pack(row[note_bytes:end])
 
     def by_shard(self, gathered: Tensor) -> Tensor:
@@ -119,4 +120,6 @@ class NoteRows:
         if self._shards.count > 1:
             end = note_bytes + self._statistics.size_bytes
             self._statistics.combine(rows[:, note_bytes:end], samples)
+        else:
+            self._statistics.end_alone()
         return totals
