@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from distroml.errors import DistroMLError
 from distroml.runtime.elastic import values
 from distroml.runtime.elastic.batches import Batches
+from distroml.runtime.training.optimizer_watch import is_within_step
 from distroml.runtime.training.state.own_generators import GENERATORS
 
 _PLACE_VARIABLES = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})
@@ -97,6 +98,8 @@ class Registry:
         Raises:
             DistroMLError: it trains a registered module, and its state is not kept.
         """
+        if is_within_step():  # of a sharded one, which lets copies of itself step
+            return
         # One that is registered may have this one inside, as Lookahead and SAM do.
         if any(optimizer.param_groups is one.param_groups for one in self.optimizers.values()):
             return

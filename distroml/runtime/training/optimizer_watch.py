@@ -17,7 +17,7 @@ from torch.optim.optimizer import (
 )
 
 _in_thread = threading.local()
-"""Its ``watch`` is the one that sees this thread's optimizers."""
+"""Its ``watch`` is the one that sees this thread's optimizers; for ``is_within`` see ``as_one_step``."""
 
 
 class OptimizerWatch:
@@ -119,13 +119,18 @@ def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
     watch: OptimizerWatch | None = getattr(_in_thread, "watch", None)
     if watch and not is_seen:
         watch.before_step(optimizer, (optimizer,), {})
-    _in_thread.watch = None
+    _in_thread.watch, _in_thread.is_within = None, True
     try:
         yield
     finally:
-        _in_thread.watch = watch
+        _in_thread.watch, _in_thread.is_within = watch, False
     if watch and not is_seen:
         watch.after_step(optimizer, (optimizer,), {})
+
+
+def is_within_step() -> bool:
+    """Whether this thread is within ``as_one_step``."""
+    return getattr(_in_thread, "is_within", False)
 
 
 def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:

@@ -164,6 +164,11 @@ def trained(total: int, **options: Any) -> tuple[nn.Module, torch.optim.Optimize
     return model, optimizer
 
 
+def test_an_own_optimizer_knows_its_parameters(start: Start) -> None:
+    digests = [start(3, "own_optimizer", options).finish() for options in (ZERO, "{}")]
+    assert digests[0] == digests[1]
+
+
 @pytest.mark.quick
 def test_a_file_opens_with_any_strategy(tmp_path: Any) -> None:
     for total, strategy in enumerate(["zero", "data_parallel", "zero"], 1):

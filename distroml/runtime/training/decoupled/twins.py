@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.sharded.lending import ORIGINAL
+from distroml.runtime.training.sharded.lent_memory import ORIGINAL
 from distroml.runtime.training.sharded.nested import Copy, layers_of
 
 

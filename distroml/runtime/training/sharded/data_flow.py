@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import threading
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -63,6 +64,8 @@ class _Memory:
     step: int
     """The last one that wrote to it."""
     weights_of: Share | None = None
+    outside: frozenset[int] = frozenset()
+    """The ids of those that it was computed from and that outlive a step outside of the optimizer's ``state``."""
     entries: list[frozenset[Share]] | None = None
     """The sources of each element of a vector, such as the stacked norms of all parameters."""
 
@@ -83,6 +86,11 @@ class DataFlow(TorchFunctionMode):
         self._has_read = False
         self._sizes: list[tuple[torch.Size, torch.Size]] = []
         """Shapes that were told in this step, with those of the slices."""
+        self._has_slices = self._has_entries = False
+        self._written: dict[int, str] = {}
+        """What this step has changed outside of ``state``, with the parameter that it is of."""
+        self._used: set[int] = set()
+        """What it has used from there for updates."""
         self.kept_outside: str | None = None
         """A parameter for which the optimizer has used a tensor of an earlier step that is not in its ``state``."""
 
@@ -90,10 +98,11 @@ class DataFlow(TorchFunctionMode):
         """Before ``step``: the parameter has this share, with this state."""
         sources, step = frozenset((share,)), self._step + 1
         self._memories[parameter] = _Memory(sources, step, share)
+        self._has_slices |= share.slice_of is not None
         for one in _tensors((parameter.grad, slots)):
-            # Counts of steps are read for all parameters at once by torch's own code.
-            is_count = one.numel() == 1 and one is not parameter.grad
-            self._memories[one] = _Memory(frozenset() if is_count else sources, step)
+            # Torch's own code reads the counts of steps for all parameters at once.
+            may_count = one.numel() == 1 and one is not parameter.grad
+            self._memories[one] = _Memory(self._sources([one]) if may_count else sources, step)
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -104,9 +113,15 @@ class DataFlow(TorchFunctionMode):
         """
         self._step += 1
         self._read, self._has_read, self._sizes = {}, False, []
+        self._written, self._used = {}, set()
         numbers, generators = self._numbers(), _generators()
         with self:
             yield
+        for key, name in self._written.items():
+            if (
+                key not in self._used
+            ):  # it is for others to read, as an average is, and whole on no rank
+                raise self.keeps_outside(name, UpdatesBy.PARAMETER)
         if generators != _generators():
             raise self._is_random("random or numpy.random")
         for name, number in self._numbers().items() if self._has_read else ():
@@ -118,11 +133,13 @@ class DataFlow(TorchFunctionMode):
         for share in self._sources(_tensors(common)):
             raise self.keeps_outside(share.name)
 
-    def keeps_outside(self, name: str) -> DistroMLError:
+    def keeps_outside(self, name: str, unless: UpdatesBy | None = None) -> DistroMLError:
+        """The error for state that no piece has."""
         return refusal(
             self._layers[0],
             f"it keeps a tensor that it computed from '{name}' elsewhere than in self.state[parameter], where other workers "
             "would get it from",
+            unless,
         )
 
     def _numbers(self) -> dict[str, str]:
@@ -144,7 +161,7 @@ class DataFlow(TorchFunctionMode):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = _name_of(func), kwargs or {}
-        if name in _SIZES and (whole := self._whole_shape(args[0])) is not None:
+        if self._has_slices and name in _SIZES and (whole := self._whole_shape(args[0])):
             told = func(torch.empty(whole, device="meta"), *args[1:], **kwargs)
             if isinstance(told, torch.Size):
                 self._sizes.append((told, args[0].shape))
@@ -158,7 +175,9 @@ class DataFlow(TorchFunctionMode):
             for at in range(len(args[0])):
                 made = result[at] if isinstance(result, list | tuple) else None
                 self._follow(name, [_at(one, at) for one in args], {}, made)
-        elif not name.startswith("new_"):
+        elif name.startswith("new_"):
+            self._follow(name, (), {}, result)
+        else:
             self._follow(name, args[:1] if name in ("to", "type_as") else args, kwargs, result)
         return result
 
@@ -170,28 +189,43 @@ class DataFlow(TorchFunctionMode):
             return
         options = [one for key, one in kwargs.items() if key != "out"]
         read = _tensors((args[1:] if name in _OVERWRITING else args, options))
-        sources = self._sources(read)
-        self._check_slices(name, args, read, [*written, *made])
+        sources, outside = self._note_read(read)
+        if self._has_slices:
+            self._check_slices(name, args, read, [*written, *made])
         if name in _TO_PYTHON and sources:
             self._has_read = True
             self._read = dict.fromkeys(sources) | self._read
-        for one in read:
-            memory = self._memories.get(one)
-            if memory is not None and memory.step < self._step:
-                held = (share.name for share in memory.sources if share.piece is not None)
-                self.kept_outside = next(held, self.kept_outside)
         entries = self._entries(name, args, read, [*written, *made])
         if entries is not None and name in _TAKING_APART:
             for one, own in zip(made, entries, strict=True):
-                self._memories[one] = _Memory(own, self._step)
+                self._memories[one] = _Memory(own, self._step, outside=outside)
             return
         for one in made:
             viewed = next((other for other in read if _is_view(one, other)), None)
-            new = _Memory(sources, self._step, entries=entries)
+            new = _Memory(sources, self._step, outside=outside, entries=entries)
             self._memories[one] = new if viewed is None else self._memory(viewed)
         for one in written if name != "requires_grad_" else ():
-            self._memory(one).entries = entries
-            self._write(self._memory(one), sources)
+            memory = self._memory(one)
+            memory.entries = entries
+            if memory.weights_of is not None:
+                self._update(memory.weights_of, sources, outside)
+                continue
+            if memory.step < self._step and sources and one.numel() > 1:
+                self._written[id(memory)] = next(iter(sources)).name
+                memory.outside = frozenset((id(memory),))
+            memory.sources, memory.step = sources, self._step
+            memory.outside |= outside
+
+    def _note_read(self, tensors: list[Tensor]) -> tuple[frozenset[Share], frozenset[int]]:
+        """Returns ``sources`` and ``outside`` for what is computed from these."""
+        sources, outside = frozenset[Share](), frozenset[int]()
+        for memory in map(self._memory, tensors):
+            sources, outside = sources | memory.sources, outside | memory.outside
+            if memory.step < self._step and memory.sources:
+                outside |= {id(memory)}
+                held = (share.name for share in memory.sources if share.piece is not None)
+                self.kept_outside = next(held, self.kept_outside)
+        return sources, outside
 
     def _entries(
         self, name: str, args: Sequence[Any], read: list[Tensor], changed: list[Tensor]
@@ -199,7 +233,10 @@ class DataFlow(TorchFunctionMode):
         """The sources of each element of a vector that is made or taken apart; None if they are not told apart."""
         if name in ("stack", "cat"):
             is_vector = changed[0].shape == (len(read),) and all(one.numel() == 1 for one in read)
+            self._has_entries |= is_vector
             return [self._sources([one]) for one in read] if is_vector else None
+        if not self._has_entries:
+            return None
         known = [self._memory(one).entries if one.dim() == 1 else None for one in read]
         entries = next(filter(None, known), None)
         if entries is None or any(
@@ -217,11 +254,9 @@ class DataFlow(TorchFunctionMode):
         common = self._sources(others)
         return [common.union(*some) for some in zip(*vectors, strict=True)]
 
-    def _write(self, memory: _Memory, sources: frozenset[Share]) -> None:
-        memory.step, share = self._step, memory.weights_of
-        if share is None:
-            memory.sources = sources
-            return
+    def _update(self, share: Share, sources: frozenset[Share], outside: frozenset[int]) -> None:
+        """The weights of a share are written."""
+        self._used |= outside
         for other in sources - {share}:
             if other.name == share.name:
                 raise self.keeps_outside(share.name)
@@ -250,7 +285,10 @@ class DataFlow(TorchFunctionMode):
                 )
 
     def _memory(self, tensor: Tensor) -> _Memory:
-        found: _Memory = self._memories.setdefault(tensor, _Memory(frozenset(), self._step))
+        """One that no step has made is older than this one."""
+        found: _Memory | None = self._memories.get(tensor)
+        if found is None:
+            found = self._memories[tensor] = _Memory(frozenset(), 0)
         return found
 
     def _sources(self, tensors: Iterable[Tensor]) -> frozenset[Share]:
@@ -296,8 +334,14 @@ def _at(argument: Any, place: int) -> Any:
     return argument[place : place + 1] if isinstance(argument, list | tuple) else argument
 
 
-def _tensors(values: object) -> list[Tensor]:
-    return [one for one in tree_leaves(values) if isinstance(one, Tensor)]
+def _tensors(values: Any) -> list[Tensor]:
+    """Several times as fast as ``tree_leaves``."""
+    if isinstance(values, Tensor):
+        return [values]
+    if isinstance(values, dict):
+        values = list(values.values())
+    is_nested = isinstance(values, list | tuple | deque)
+    return [one for value in values for one in _tensors(value)] if is_nested else []
 
 
 def _is_view(tensor: Tensor, other: Tensor) -> bool:

@@ -70,7 +70,9 @@ class Copy:
             if isinstance(state, Mapping) and id(state) not in memo:
                 common = {key: one for key, one in state.items() if not isinstance(key, Tensor)}
                 memo[id(state)] = defaultdict(dict, copy.deepcopy(common, memo))
-            memo |= {id(one): one for one in vars(original).values() if isinstance(one, nn.Module)}
+            for module in vars(original).values():
+                if isinstance(module, nn.Module) and self._is_of_model(module):
+                    memo[id(module)] = module
         for place, (original, own) in enumerate(pairs):
             for name, value in vars(original).items():
                 if name.endswith(HOOKS_SUFFIX):
@@ -79,6 +81,9 @@ class Copy:
                     continue
                 elif not (keeps_tensors and self._has_own_tensors(name, vars(own).get(name))):
                     vars(own)[name] = copy.deepcopy(value, memo)
+
+    def _is_of_model(self, module: nn.Module) -> bool:
+        return any(id(one) in self._shared for one in module.parameters())
 
     def _has_own_tensors(self, name: str, value: object) -> bool:
         leaves = tree_leaves(value) if name not in ("state", "param_groups", "defaults") else ()

@@ -24,7 +24,7 @@ from distroml.runtime.training.optimizer_watch import as_one_step, parameters_of
 from distroml.runtime.training.sharded.cutting import Part
 from distroml.runtime.training.sharded.guards import ShardedGradient, ShardedSlots, state_is_sharded
 from distroml.runtime.training.sharded.lending import Lending
-from distroml.runtime.training.sharded.lending import Slots as Slots
+from distroml.runtime.training.sharded.lent_memory import Slots as Slots
 from distroml.runtime.training.sharded.nested import INNER, layers_of, owners_of_states
 from distroml.runtime.training.sharded.optimizers import is_known, refusal, takes_stand_ins
 from distroml.runtime.training.state.memory_layout import laid_out

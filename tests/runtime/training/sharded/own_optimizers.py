@@ -12,6 +12,8 @@ from torch import Tensor, nn, optim
 import distroml
 from tests.runtime.worker.trained_kinds import points
 
+WARM_UP = 3
+
 
 class Job(distroml.FrameworkAdapter):
     asks: dict[str, Any] = {}
@@ -123,11 +125,21 @@ class Comparing(Stacking):
         return norms / norms.max()
 
 
+class Counting(Descent):
+    """Each parameter that has a gradient gets a lower rate than the one before."""
+
+    def prepare(self, parameters: list[Tensor]) -> None:
+        self.factors = {one: 0.5**at for at, one in enumerate(parameters)}
+
+    def change(self, place: int, parameter: Tensor, momentum: Tensor) -> Tensor:
+        return momentum * self.factors[parameter]
+
+
 class Lookahead:
     """No ``Optimizer``; it keeps its slow weights in the state of the inner one."""
 
-    def __init__(self, parameters: Any) -> None:
-        self.inner = optim.SGD(parameters, lr=0.1, momentum=0.5)
+    def __init__(self, parameters: Any, kind: Any = None) -> None:
+        self.inner = kind(parameters) if kind else optim.SGD(parameters, lr=0.1, momentum=0.5)
         self.param_groups = self.inner.param_groups
 
     @property
@@ -158,8 +170,8 @@ class LookaheadWithState(Lookahead, optim.Optimizer):
 
     state: Any = None
 
-    def __init__(self, parameters: Any) -> None:
-        super().__init__(parameters)
+    def __init__(self, parameters: Any, kind: Any = None) -> None:
+        super().__init__(parameters, kind)
         self.state, self.defaults = defaultdict(dict), self.inner.defaults
 
     def state_dict(self) -> Any:
@@ -178,15 +190,26 @@ class UnitRows(Descent):
         return momentum / momentum.norm(dim=1, keepdim=True) if momentum.dim() == 2 else momentum
 
 
-class ClipsLate(Descent):
-    """By the norm of all gradients, from the third step on."""
+def late(kind: type[Descent]) -> type[Descent]:
+    """An optimizer that shows its manner only after a warm-up."""
 
-    steps = 0
+    class Late(kind):  # type: ignore[valid-type, misc]
+        steps = 0
 
+        def prepare(self, parameters: list[Tensor]) -> None:
+            self.steps += 1
+            if self.steps > WARM_UP:
+                super().prepare(parameters)
+
+        def change(self, place: int, parameter: Tensor, momentum: Tensor) -> Any:
+            return super().change(place, parameter, momentum) if self.steps > WARM_UP else momentum
+
+    return type(kind.__name__, (Late,), {})
+
+
+class Clipping(Descent):
     def prepare(self, parameters: list[Tensor]) -> None:
-        self.steps += 1
-        if self.steps > 2:
-            nn.utils.clip_grad_norm_(parameters, 0.1)
+        nn.utils.clip_grad_norm_(parameters, 0.1)
 
 
 class ClipsInPython(Descent):
@@ -231,8 +254,38 @@ class SavesOutside(KeepsOutside):
         return super().state_dict() | {"totals": self.totals}
 
 
+class Averaging(Descent):
+    """Keeps an average of the weights for others to read."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters)
+        self.averages = [one.detach().clone() for one in parameters]
+
+    def change(self, place: int, parameter: Tensor, momentum: Tensor) -> Tensor:
+        self.averages[place].lerp_(parameter, 0.1)
+        return momentum
+
+
+class WithMasters(Descent):
+    """Updates copies that are attributes of the parameters."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters)
+        for one in parameters:
+            one.master = one.detach().double()
+
+    def change(self, place: int, parameter: Any, momentum: Tensor) -> Any:
+        return parameter - parameter.master.sub_(momentum).float()
+
+
 class Wrapping(Job):
     make = Lookahead
+
+
+class Layered(Job):
+    @staticmethod
+    def make(parameters: Any) -> Any:
+        return LookaheadWithState(parameters, Knowing)
 
 
 class Relative(Job):

@@ -57,10 +57,17 @@ def test_it_gives_the_weights_of_a_plain_loop_and_the_same_bits_on_other_ranks(
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", "servers"])
-@pytest.mark.parametrize("kind", [job_with(own.Trusting), job_with(own.Stacking), own.Relative])
-def test_it_may_look_at_each_parameter_as_a_whole(kind: Any, strategy: str) -> None:
+@pytest.mark.parametrize(
+    "kind", [job_with(own.Trusting), job_with(own.Stacking), job_with(own.Counting), own.Relative]
+)
+def test_it_may_look_at_whole_parameters_and_count_them(kind: Any, strategy: str) -> None:
     run = partial(train, kind, 2, distributed=STRATEGIES[strategy])
     check_as_plain(kind, run(steps=STEPS, before=run(steps=2)))
+
+
+def test_what_it_keeps_in_attributes_is_not_disturbed() -> None:
+    kind = job_with(own.WithMasters)
+    check_as_plain(kind, train(kind, 2, steps=STEPS, distributed=STRATEGIES["zero"]))
 
 
 def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
@@ -82,8 +89,12 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
             "UnitRows.*applies norm to '2.weight'.*distroml_updates_by = 'element'",
         ),
         (optim.Adafactor, "tensor", "Adafactor needs whole parameters, and '2.weight' is cut"),
-        (own.ClipsLate, "pipeline", "ClipsLate.*depends on.*distroml_updates_by = 'parameter'"),
-        (own.Adapting, "servers", "Adapting.*changes its own 'seen'"),
+        (
+            own.late(own.Clipping),
+            "pipeline",
+            "Clipping.*depends on.*distroml_updates_by = 'parameter'",
+        ),
+        (own.Adapting, "servers", "Adapting.*depends on the others"),
     ],
 )
 def test_what_needs_more_than_a_worker_has_is_refused(make: Any, strategy: str, told: str) -> None:
@@ -97,7 +108,7 @@ def test_what_needs_more_than_a_worker_has_is_refused(make: Any, strategy: str, 
 
 
 def test_workers_that_hold_all_parameters_may_look_across_them() -> None:
-    kind = job_with(own.ClipsLate)
+    kind = job_with(own.Clipping)
     check_as_plain(kind, train(kind, 2, steps=STEPS, distributed={"strategy": "fsdp"}))
 
 
@@ -174,7 +185,7 @@ class Holder:
         )
         self.pieces.take({0: self.pieces.initial(0)})
 
-    def step(self, times: int = 3) -> None:
+    def step(self, times: int = own.WARM_UP + 1) -> None:
         for _ in range(times):
             for parameter in self.model.parameters():
                 parameter.grad = parameter.detach().sin()
@@ -184,12 +195,13 @@ class Holder:
 @pytest.mark.parametrize(
     ("make", "told"),
     [
-        (own.ClipsLate, "its update of 'weight' depends on 'bias'"),
-        (own.Comparing, "its update of 'weight' depends on 'bias'"),
+        (own.late(own.Clipping), "its update of 'weight' depends on 'bias'"),
+        (own.late(own.Comparing), "its update of 'weight' depends on 'bias'"),
         (own.ClipsInPython, "reads numbers from 'bias' before it updates 'weight'"),
-        (own.Adapting, "changes its own 'seen'"),
-        (own.Noisy, r"draws random numbers \(randn_like\)"),
-        (own.Dropping, r"draws random numbers \(random or numpy"),
+        (own.late(own.Adapting), "changes its own 'seen'"),
+        (own.late(own.Noisy), r"draws random numbers \(randn_like\)"),
+        (own.late(own.Dropping), r"draws random numbers \(random or numpy"),
+        (own.Averaging, r"elsewhere than in self\.state\[parameter\]"),
         (own.SavesOutside, r"elsewhere than in self\.state\[parameter\]"),
     ],
 )
