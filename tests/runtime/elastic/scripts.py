@@ -192,6 +192,21 @@ def wide(options: str = "{}", manner: str = "") -> Any:
     return digest(model, scaler, average)
 
 
+def own_optimizer(options: str = "{}") -> Any:
+    """A wrapper around an optimizer that knows its parameters by identity."""
+    from tests.runtime.training.sharded.own_optimizers import Job, Layered
+
+    torch.manual_seed(rank_now())
+    model = Job().build_model(None)
+    optimizer = Layered.make(list(model.parameters()))
+    for step in distroml.elastic(model, optimizer, **json.loads(options)).steps(STEPS):
+        passing(f"start {step}")
+        optimizer.zero_grad()
+        model(torch.randn(4, 6)).square().mean().backward()
+        optimizer.step()
+    return digest(model)
+
+
 def _lay_traps_in_the_runtime() -> None:
     from distroml.runtime.elastic import member, peers, piece_keeping
 

@@ -164,9 +164,10 @@ def trained(total: int, **options: Any) -> tuple[nn.Module, torch.optim.Optimize
     return model, optimizer
 
 
-def test_an_own_optimizer_knows_its_parameters(start: Start) -> None:
-    digests = [start(3, "own_optimizer", options).finish() for options in (ZERO, "{}")]
-    assert digests[0] == digests[1]
+def test_an_own_optimizer_knows_its_parameters(start: Start, undisturbed: Undisturbed) -> None:
+    job = start(3, "own_optimizer", ZERO)
+    job.trap(1, "start 3")
+    assert job.finish() == undisturbed(3, "own_optimizer")
 
 
 @pytest.mark.quick
