@@ -71,7 +71,8 @@ class Gauged(_Hooked):
         _after_step.append(Gauge(self.directory).after_step)
 
     def set_up(self, dist: Dist) -> None:
-        self._is_victim, self._done = dist.rank == dist.world_size - 1, lambda: dist.step
+        self._is_victim = dist.rank == dist.world_size - 1
+        self._done: Callable[[], int] = lambda: dist.step
 
     def loss(self, outputs: Any, batch: Any) -> Tensor:
         if self._is_victim:
