@@ -18,6 +18,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.regions import Region
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.changes.places import places_of
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.optimizer_watch import parameters_of
 from distroml.runtime.training.pieces.vote import OnDisk, all_will_update, copy_of, put_aside
@@ -29,6 +30,7 @@ from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.sharded.sums import Sums
 from distroml.runtime.training.sharded.transport import Transport
 from distroml.runtime.training.sharded.weights import Weights
+from distroml.runtime.training.sharded.whole_weights import WholeWeights
 from distroml.runtime.training.state.first_weights import first_weights
 from distroml.runtime.training.state.hollow import hollow, is_hollow
 from distroml.runtime.training.state.module_names import parameters_by_name
@@ -56,6 +58,7 @@ class ShardedStrategy(Strategy, ABC):
     transport: Transport
     sums: Sums
     _weights: Weights
+    _whole: WholeWeights
     _step: tuple[TrainState, Dist]
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
@@ -63,7 +66,7 @@ class ShardedStrategy(Strategy, ABC):
         own_step = getattr(adapter.train_step, "__func__", None)
         self.has_own_step = own_step is not FrameworkAdapter.train_step
         """Whether the user's code runs between the backward pass and the end of a step."""
-        self._guard = WeightGuard(self._weights_are_sharded)
+        self._guard = WeightGuard(self._weights_are_sharded, lambda used: self._whole.fetch(used))
         self._waiting: set[str] = set()
         """Parameters with a sharded gradient that no optimizer has used."""
         self._may_update = False
@@ -95,7 +98,8 @@ class ShardedStrategy(Strategy, ABC):
         """Wraps a step, however it ends."""
         self._step = state, dist
         try:
-            yield
+            with self._whole.offered(state, dist):
+                yield
         finally:
             self.end_step()
             self.sums.clear()
@@ -110,6 +114,8 @@ class ShardedStrategy(Strategy, ABC):
             state.model, optimizers, cut, self.adapter.device, in_model=self.keeps_whole_model
         )
         self.pieces.before_update, self.pieces.after_update = self.before_update, self.after_update
+        always_whole = self.spec.distributed.gather_after_update
+        self._whole = WholeWeights(self, None if always_whole else places_of(state.model))
         if not any(one in self.pieces.names for one in _optimized(state)):
             raise refusal(next(iter(optimizers.values())), "it has none of the model's parameters")
         return state
@@ -247,8 +253,9 @@ class ShardedStrategy(Strategy, ABC):
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
                 + self.for_whole_weights
             )
-        if not all_will_update(self.seat.group):
+        if not (all_have_voted := all_will_update(self.seat.group)):
             self.kept.setdefault(state.step, {}).update(put_aside(self.give(state)))
+        self._whole.keep(state, all_have_voted=all_have_voted)
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         if self.has_whole_gradients:
@@ -262,6 +269,7 @@ class ShardedStrategy(Strategy, ABC):
                 "An optimizer whose state is sharded can only take its step in train_step, after dist.backward."
             )
         self._guard.lift()
+        self._whole.before_update()
 
     def after_update(self, names: set[str]) -> None:
         """It has changed those of these parameters."""
@@ -270,6 +278,7 @@ class ShardedStrategy(Strategy, ABC):
 
     def end_step(self) -> None:
         self._guard.lift()
+        self._whole.settle()
         if self._may_update and self._waiting:
             optimized = _optimized(self._step[0])
             self._waiting &= {self.pieces.names[one] for one in optimized if _waits(one)}
