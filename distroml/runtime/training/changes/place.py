@@ -119,8 +119,7 @@ def declared(place: Place, rule: Rule) -> Place:
         DistroMLError: it cannot have that one.
     """
     fits = is_number(place.value) or isinstance(place.value, Tensor)
-    is_saved = place.is_buffer and place.name not in non_persistent_buffers(place.owner)
-    if rule is Rule.LOCAL and is_saved:
+    if rule is Rule.LOCAL and _is_saved(place):
         raise DistroMLError(
             f"state_rules makes the buffer '{place.path}' local, but checkpoints have one value of it. Register it with "
             "persistent=False."
@@ -142,10 +141,14 @@ def declared(place: Place, rule: Rule) -> Place:
     )
 
 
+def _is_saved(place: Place) -> bool:
+    return place.is_buffer and place.name not in non_persistent_buffers(place.owner)
+
+
 def _as_buffer(place: Place) -> Place:
     """Buffers are saved, so even those that do no harm must be the same on all ranks."""
     is_of_torch = type(place.owner).__module__.startswith("torch.ao.")
-    if place.rule is Rule.LOCAL or (is_of_torch and place.rule.goes_on):
+    if place.rule is Rule.LOCAL or (is_of_torch and place.rule not in (Rule.MAX, Rule.MIN)):
         return replace(place, rule=Rule.RUNNING, is_used=True, problem="")
     rule = place.rule if place.changes_early else Rule.UNKNOWN
     is_shared = place.changes_early and place.value is not None
@@ -164,7 +167,8 @@ def _rule_of(place: Place, change: Change) -> Rule:
         return Rule.LOCAL if is_constant and is_lazy and found.layer is not None else rule
     if place.is_buffer and not rule.goes_on:
         return rule
-    is_scratch = key not in new.uses and key not in found.used
+    is_remade = key in found.conditional and place.is_buffer and not _is_saved(place)
+    is_scratch = key not in new.uses and (key not in found.used or is_remade)
     is_cache = rules.is_cache(
         key, new, is_conditional=key in found.conditional, is_tensor=is_tensor
     )

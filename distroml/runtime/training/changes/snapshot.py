@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from operator import is_
 from typing import Any
 
 import numpy as np
@@ -66,9 +67,7 @@ class Snapshot:
         """May be called any number of times."""
         for owner, before in self._tables:
             now = vars(owner)
-            if len(now) != len(before) or any(
-                now.get(n, _ABSENT) is not one for n, one in before.items()
-            ):
+            if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
                 self._put_attributes(owner, before)
         for undo in self._undo:
             undo()
