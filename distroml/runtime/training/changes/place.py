@@ -52,7 +52,9 @@ class Place:
 
     @property
     def value(self) -> Any:
-        return self.table.get(self.name)
+        """A class may give the first value of a number."""
+        first = getattr(type(self.owner), self.name, None)
+        return self.table.get(self.name, first if is_number(first) else None)
 
     @property
     def is_buffer(self) -> bool:
@@ -107,9 +109,9 @@ def judged(place: Place, changes: Sequence[Change]) -> Place:
     is_wanted = place.is_used or (place.in_forward and not rule.goes_on)
     if fits and is_wanted and not any(one.needs for one in late):
         return replace(place, is_shared=True)
-    return replace(
-        place, rule=Rule.UNKNOWN if place.is_used else Rule.LOCAL, is_checked=place.is_used
-    )
+    problem = "" if place.problem == READ_TOO_EARLY else place.problem
+    rule = Rule.UNKNOWN if place.is_used else Rule.LOCAL
+    return replace(place, rule=rule, is_checked=place.is_used, problem=problem)
 
 
 def declared(place: Place, rule: Rule) -> Place:
