@@ -10,7 +10,9 @@ import contextlib
 import hashlib
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 
+from distroml.errors import DistroMLError
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.shard_file import SHARDED_FORMAT
@@ -18,6 +20,7 @@ from distroml.runtime.control.console import say
 from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.user_code import Sources, check_unchanged, digest_of, loaded
+from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.dist import BUSY
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
@@ -26,6 +29,7 @@ from distroml.runtime.training.pieces.transfer import gather_values
 from distroml.runtime.training.replicas import Replicas
 from distroml.runtime.training.rounding import this_platform
 from distroml.runtime.training.run import Run
+from distroml.runtime.training.sharded.pieces import saved_names
 from distroml.runtime.training.state.at_rest import model_sha256
 from distroml.runtime.training.state.first_weights import first_weights_of
 from distroml.runtime.training.state.former_names import renamed
@@ -35,6 +39,8 @@ from distroml.runtime.training.state.snapshot import (
     read_checkpoint,
     read_weights,
 )
+from distroml.runtime.training.state.tensor_bytes import flat_bytes
+from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.worker.first_checkpoint import supplied
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.standings import (
@@ -213,7 +219,7 @@ class Settlement:
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         if self._join.weights_only:
             strategy, fresh = self._prepared.strategy, self._prepared.fresh
-            blob = renamed(read_weights(store, checkpoint, Run(fresh).blob(strategy)))
+            blob = self._adopted(read_weights(store, checkpoint, Run(fresh).blob(strategy)))
             self._begin_run().take(strategy, blob, 0)
             return
         manifest, blob = read_checkpoint(store, checkpoint)
@@ -224,13 +230,30 @@ class Settlement:
         if is_own:
             check_unchanged(blob.values, manifest.step)
         else:
-            blob = renamed(blob)
+            blob = self._adopted(blob)
             own = model_of(Run(self._prepared.fresh).blob(self._prepared.strategy))
             check_same_model(model_of(blob), own, checkpoint)
         run = self._begin_run()
         run.take(self._prepared.strategy, blob, manifest.step)
         if not is_own:
             run.begin_anew()
+
+    def _adopted(self, blob: StateBlob) -> StateBlob:
+        """What was read of another job's checkpoint, for this job's model.
+
+        Raises:
+            DistroMLError: it has different values for one tensor of that.
+        """
+        blob = renamed(blob)
+        for names in () if is_first() else saved_names(self._prepared.fresh.model).values():
+            found = [(name, blob.tensors[name]) for name in names if name in blob.tensors]
+            for (name, one), (other, theirs) in pairwise(found):
+                if one.shape == theirs.shape and not flat_bytes(one).equal(flat_bytes(theirs)):
+                    raise DistroMLError(
+                        f"init_from: {name} and {other} differ in the checkpoint, and are one tensor in this job's model. "
+                        "Do not tie them in build_model."
+                    )
+        return blob
 
     def is_own(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")

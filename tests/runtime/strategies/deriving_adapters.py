@@ -50,7 +50,12 @@ class Plain(FrameworkAdapter):
         if options.get("unseeded"):
             torch.manual_seed(os.getpid())
         with torch.device(str(options.get("device", "cpu"))):
-            return network(wrapped=bool(options.get("wrapped")))
+            model = network(wrapped=bool(options.get("wrapped")))
+        if "tied" in options:
+            first, second = nn.Linear(4, 4), nn.Linear(4, 4)
+            second.weight = first.weight if options["tied"] else second.weight
+            model.extend([first, second])
+        return model
 
     def build_dataset(self, spec: JobSpec) -> Any:
         inputs = torch.randn(SAMPLES, 8, generator=torch.Generator().manual_seed(1))

@@ -19,7 +19,7 @@ from distroml.runtime.training.state.snapshot import read_checkpoint
 from distroml.spec import JobSpec
 from tests.runtime.strategies import deriving_adapters
 from tests.runtime.strategies.deriving_adapters import SAMPLES, Anchored, network
-from tests.runtime.strategies.harness import ALL, Kill, job, play, undisturbed
+from tests.runtime.strategies.harness import ALL, Kill, RankFailed, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,12 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.quick("fsdp-set_up")
 @pytest.mark.parametrize(
     ("strategy", "copied_in"),
-    [("fsdp", "set_up"), ("zero", "build_optimizer"), ("pipeline", "build_model")],
+    [
+        ("fsdp", "set_up"),
+        ("zero", "build_optimizer"),
+        ("pipeline", "build_model"),
+        ("parameter_server", "build_model"),
+    ],
 )
 def test_copies_and_masters_begin_with_the_file(
     agent: AgentStub, file: Path, strategy: str, copied_in: str
@@ -121,6 +126,16 @@ def test_they_begin_with_the_weights_of_another_job(
     assert played.sources == ["checkpoint of step 5"]
     expected = plain_loop(tensors_in(agent, first, "model."))
     torch.testing.assert_close(tensors_in(agent, played.checkpoint, "model."), expected)
+
+
+@pytest.mark.parametrize("strategy", ["data_parallel", "fsdp"])
+def test_weights_that_are_tied_here_and_differ_there_are_refused(
+    agent: AgentStub, strategy: str
+) -> None:
+    other = undisturbed(agent, job_of("data_parallel", "Plain", {"tied": False}, steps=1))
+    spec = job_of(strategy, "Plain", {"tied": True}, init_from={"job": "other"})
+    with pytest.raises(RankFailed, match=r"model\.3\.weight and model\.4\.weight differ"):
+        play(agent, spec, checkpoint=of_another_job(agent, other.checkpoint))
 
 
 def test_copies_are_those_of_the_rank_whose_weights_all_get(agent: AgentStub) -> None:

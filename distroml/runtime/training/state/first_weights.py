@@ -21,7 +21,6 @@ from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.state.as_built import tensors_of
 from distroml.runtime.training.state.derived import Relations, kept_by, relations_of, weights_of
 from distroml.runtime.training.state.hollow import fill, hollow, is_hollow
-from distroml.runtime.training.state.lending import Lender
 from distroml.runtime.training.state.meta_init import (
     Initializer,
     is_recomputed,
@@ -29,6 +28,7 @@ from distroml.runtime.training.state.meta_init import (
     secure_others,
 )
 from distroml.runtime.training.state.module_names import plain_names
+from distroml.runtime.training.state.on_demand import OnDemand
 from distroml.runtime.training.state.origins import Origin, Origins, descendants, is_followed
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.state.weights_file import load_weights, untie, weights_for
@@ -172,14 +172,14 @@ class FirstWeights:
         origins, count = self.origins, self._count
         listed = self._listed()
         weights = [one for one in weights_of(self.model) if one in listed or is_hollow(one)]
-        lender = Lender(weights, origins, self.bring, self._value, self.used)
-        origins.before_use = lender.before_use
+        on_demand = OnDemand(weights, origins, self.bring, self._value, self.used)
+        origins.before_use = on_demand.before_use
         try:
             with nullcontext() if is_first() else origins:
                 yield
         finally:
             origins.before_use = None
-            lender.take_back()
+            on_demand.take_back()
             self._count = self._count if for_good else count
 
     def is_copy(self, tensor: Tensor) -> bool:

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from distroml.runtime.checkpoint.manifest import MODEL_PREFIX, OPTIMIZER_PREFIX, STRATEGY_PREFIX
+from distroml.runtime.checkpoint.manifest import (
+    MODEL_PREFIX,
+    OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
+    VALUES_PREFIX,
+)
 from distroml.runtime.training.arithmetic import is_first
-from distroml.runtime.training.run import GRADIENT_PREFIX
 from distroml.runtime.training.state.module_names import unwrapped
 from distroml.runtime.training.state.train_state import StateBlob
 
-_BY_PARAMETER = (MODEL_PREFIX, OPTIMIZER_PREFIX, GRADIENT_PREFIX, STRATEGY_PREFIX)
+_BY_PARAMETER = (MODEL_PREFIX, OPTIMIZER_PREFIX, f"{VALUES_PREFIX}gradients/", STRATEGY_PREFIX)
 """Tensors that are found by their names."""
 _PRIVATE = f"{STRATEGY_PREFIX}worker."
 """These are found by what an outline calls them, as are the tensors within values."""

@@ -15,7 +15,7 @@ _WITHOUT_GRAPH = frozenset(("__deepcopy__", "__get__", "detach"))
 """Functions after which autograd does not need the parameter."""
 
 
-class Lender:
+class OnDemand:
     """For ``Origins.before_use``.
 
     Args:
