@@ -24,7 +24,7 @@ are part of the training state. Make them in ``init_distributed`` or ``build_mod
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -61,6 +61,9 @@ class FrameworkAdapter:
     automatically."""
     evaluation_batch = 64
     """Samples per forward pass of the default ``evaluate``."""
+    state_rules: Mapping[str, str] = {}
+    """How the workers' values of a buffer or an attribute become one, where its code does not show that:
+    ``{"blocks.*.router.load": "sum", "self.hidden": "local"}``. The rules are once, sum, mean, max, min and local."""
 
     # --- what to train -----------------------------------------------------------------------------------------
 
@@ -274,7 +277,7 @@ class FrameworkAdapter:
         scale = LossScale() if self.spec.precision == "fp16" else None
         state = TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)
         first.derived = DerivedState(self, first, self._carried, state)
-        return state
+        return self._carried.follow(state)
 
     def serialize_state(self, state: TrainState) -> StateBlob:
         """Tensors ``model.<name>`` and ``optimizer.<parameter>.<slot>``; hyperparameters and scheduler as values."""

@@ -23,6 +23,8 @@ from distroml.runtime.training.state.plain_values import Aside, from_plain, to_p
 
 OWN_SLOT = "#value"
 """The slot that holds a parameter itself, where no model does."""
+FURTHER_STATE = "#state"
+"""Begins the slots of a wrapper's second ``state``, which only strategies that shard it save."""
 WHOLE_VALUE = "whole"
 """Key of a ``state_dict`` that does not have torch's usual form."""
 Groups = list[list[str]]
@@ -108,6 +110,11 @@ def load(
     """
     parameters = [one for group in optimizer.param_groups for one in group["params"]]
     back = partial(from_plain, tensors=aside, device=parameters[0].device if parameters else None)
+    if any(WHOLE_VALUE in values or f".{FURTHER_STATE}" in key for key in tensors):
+        raise DistroMLError(
+            f"The checkpoint has the state of the optimizer {type(optimizer).__name__} as a strategy that shards it saved it, "
+            "and its load_state_dict takes another form. Go on with such a strategy, or begin with the weights alone."
+        )
     if WHOLE_VALUE in values:
         optimizer.load_state_dict(back(values[WHOLE_VALUE]))
         return
