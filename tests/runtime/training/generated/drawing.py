@@ -170,7 +170,7 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
     if "sparse" in job.traits and (not takes_sparse or {"tied", "row_hook"} & {*job.traits}):
         changes["traits"] = tuple(one for one in job.traits if one != "sparse")
     uses_weights = second_of(job.second).after or "clamped" in job.traits
-    if dice and job.strategy == "zero" and uses_weights and dice.chance(0.8):
+    if dice and job.strategy == "zero" and uses_weights and dice.chance(0.3):
         changes["options"] = job.options | {"gather_after_update": True}
     if job.earlier and job.compression != "none":
         changes["compression"] = "none"

@@ -306,6 +306,11 @@ OWN: dict[str, Callable[[Groups], Any]] = {
 }
 OPTIMIZERS = OF_TORCH | OWN
 WITHOUT_RATE = ("rate_none", "no_rate")
+NOT_ELEMENTWISE = (
+    *WITHOUT_RATE, "unit_rows", "unit_columns", "declared_rows", "trust", "only_large", "later", "factored", "centralized",
+    "anchored_aside", "in_lists", "whole_norm",
+)  # fmt: skip
+"""Or they keep whole tensors."""
 
 
 def _by_decay(model: nn.Module) -> Groups:

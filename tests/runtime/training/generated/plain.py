@@ -18,6 +18,7 @@ from tests.runtime.training.generated.files import pretrained
 from tests.runtime.training.generated.job import LOCAL, Job
 from tests.runtime.training.generated.models import network
 from tests.runtime.training.generated.seconds import second_of, tensors_of
+from tests.runtime.training.generated.stateful import Watching
 
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
 Order = list[list[list[int]]]
@@ -132,9 +133,12 @@ def _in_rounds(job: Job, order: Order, nudge: float) -> Result:
             for step, shares in enumerate(steps, begin):
                 learner.step(step, shares[worker])
         samples = [sum(len(shares[worker]) for shares in steps) for worker in range(job.workers)]
+        rules = {
+            one.kept: one.merged for one in learners[0].model.modules() if isinstance(one, Watching)
+        }
         every = zip(*(learner.tensors() for learner in learners), strict=True)
         for at, (start, ends) in enumerate(zip(starts, every, strict=True)):
-            shared = _met(start, [one.detach() for one in ends], samples)
+            shared = _met(start, [one.detach() for one in ends], samples, rules.get(ends[0]))
             if job.strategy == "diloco" and at < trained:
                 velocities[at] = OUTER_MOMENTUM * velocities.get(at, 0) + shared - start
                 shared = start + OUTER_RATE * (shared - start + OUTER_MOMENTUM * velocities[at])
@@ -143,7 +147,11 @@ def _in_rounds(job: Job, order: Order, nudge: float) -> Result:
     return learners[0].result({})
 
 
-def _met(start: Tensor, ends: list[Tensor], samples: list[int]) -> Tensor:
+def _met(start: Tensor, ends: list[Tensor], samples: list[int], rule: str | None) -> Tensor:
+    if rule == "sum":
+        return start + sum(end - start for end in ends)
+    if rule in ("max", "min"):
+        return getattr(torch.stack(ends), f"a{rule}")(0)
     if not start.is_floating_point():
         return ends[0].clone()
     return start + sum(n * (end - start) for n, end in zip(samples, ends, strict=True)) / sum(

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.runtime.training.generated.job import LOCAL, MESHED, Job
+from tests.runtime.training.generated.optimizers import NOT_ELEMENTWISE
 from tests.runtime.training.generated.order import LOADERS
 from tests.runtime.training.generated.seconds import second_of
 
@@ -29,7 +30,7 @@ def _uses_updated_weights(job: Job) -> object:
 
 
 def _reads_weights(job: Job) -> object:
-    return job.penalty or second_of(job.second).before or _uses_updated_weights(job)
+    return job.penalty or second_of(job.second).before
 
 
 REFUSALS = (
@@ -71,12 +72,16 @@ REFUSALS = (
     Refusal(
         "weights are used after the update",
         "uses the parameter .* after (dist.backward|optimizer.step)",
-        _under(*SHARDED, SERVER, has=_uses_updated_weights),
+        _under(SERVER, has=_uses_updated_weights),
     ),
     Refusal(
         "gradients are read",
         "uses (the|a) gradient",
-        _under(*SHARDED, SERVER, has=lambda job: job.clip == "torch" or job.skips_updates),
+        _under(
+            *SHARDED,
+            SERVER,
+            has=lambda job: job.clip == "torch" or job.skips_updates or job.optimizer == "hooked",
+        ),
     ),
     Refusal(
         "sparse gradients",
@@ -89,9 +94,24 @@ REFUSALS = (
         _under(*SHARDED, SERVER, has=lambda job: job.optimizer == "whole_norm"),
     ),
     Refusal(
-        "an optimizer that fails on slices",
-        "AnchoredAside cannot be sharded: its step fails on slices",
-        _under("tensor", "hybrid", has=lambda job: job.optimizer == "anchored_aside"),
+        "an own optimizer that is not elementwise, in slices",
+        "The state of the optimizer .* cannot be sharded: .* slice",
+        _under("tensor", "hybrid", has=lambda job: job.optimizer in NOT_ELEMENTWISE),
+    ),
+    Refusal(
+        "an optimizer keeps tensors outside of its state",
+        "InLists cannot be sharded: it keeps a tensor",
+        _under(*SHARDED, SERVER, has=lambda job: job.optimizer == "in_lists"),
+    ),
+    Refusal(
+        "state whose rule cannot be read",
+        r"'blocks.*\.(kept|figures).*' depends on the samples that a worker computes",
+        lambda job: job.layers & {"cluster_sizes", "idle", "queue", "tally_in_dict"},
+    ),
+    Refusal(
+        "a sum that is reset, without waiting for the others",
+        "A step adds to 'blocks.*load' and changes it after dist.backward",
+        _under(SERVER, has=lambda job: "expert_load" in job.layers),
     ),
     Refusal(
         "a hook on a sliced parameter",

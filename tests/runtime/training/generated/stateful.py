@@ -38,6 +38,8 @@ class Watching(Mlp):
     """Keeps one buffer, ``kept``, of what it sees in training."""
 
     dtype, shape = torch.float32, (WIDTH,)
+    merged = "mean"
+    """What becomes of the workers' values after a round of local steps."""
 
     def add_parts(self) -> None:
         self.register_buffer("kept", torch.empty(self.shape, dtype=self.dtype))
@@ -60,6 +62,7 @@ class RunningMean(Watching):
 
 
 class SamplesSeen(Watching):
+    merged = "sum"
     dtype, shape = torch.int64, ()
 
     def watch(self, rows: Tensor) -> None:
@@ -67,6 +70,7 @@ class SamplesSeen(Watching):
 
 
 class CodesUsed(Watching):
+    merged = "max"
     dtype = torch.bool
 
     def watch(self, rows: Tensor) -> None:
@@ -76,12 +80,16 @@ class CodesUsed(Watching):
 class Largest(Watching):
     """As the observers of quantization."""
 
+    merged = "max"
+
     def watch(self, rows: Tensor) -> None:
         self.kept.copy_(torch.maximum(self.kept, rows.abs().amax(0)))
 
 
 class FloatSums(Watching):
     """As the sizes of a codebook's clusters."""
+
+    merged = "sum"
 
     def watch(self, rows: Tensor) -> None:
         self.kept += rows.softmax(-1).sum(0)
@@ -140,6 +148,8 @@ class LooseTensor(Mlp):
 
 
 class Smallest(Watching):
+    merged = "min"
+
     def watch(self, rows: Tensor) -> None:
         self.kept = torch.min(self.kept, rows.min(dim=0).values)
 
@@ -158,6 +168,7 @@ class ClusterSizes(Watching):
 
 
 class Histogram(Watching):
+    merged = "sum"
     dtype = torch.int32
 
     def watch(self, rows: Tensor) -> None:
@@ -165,6 +176,7 @@ class Histogram(Watching):
 
 
 class EverLarge(Watching):
+    merged = "max"
     dtype = torch.bool
 
     def watch(self, rows: Tensor) -> None:
@@ -195,6 +207,7 @@ def _add_to(total: Tensor, rows: Tensor) -> None:
 
 
 class ByHelper(Watching):
+    merged = "sum"
     dtype = torch.int64
 
     def watch(self, rows: Tensor) -> None:
@@ -202,6 +215,7 @@ class ByHelper(Watching):
 
 
 class ByHook(Watching):
+    merged = "sum"
     dtype = torch.int64
 
     def add_parts(self) -> None:
@@ -284,17 +298,6 @@ STATEFUL: dict[str, type[Mlp]] = {
     "batch_norm": Normed,
 }
 LAYERS = STATELESS | STATEFUL
-PER_CALL = {
-    "running_mean",
-    "centre",
-    "cluster_sizes",
-    "idle",
-    "calls_in_buffer",
-    "calls_in_attribute",
-    "calls_in_extra_state",
-    "spectral_norm",
-}
-"""These change with each call, so in a plain loop too they depend on the number of parts that are accumulated."""
 
 
 def acts_after_update(kind: type) -> bool:

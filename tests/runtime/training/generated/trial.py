@@ -22,7 +22,6 @@ from tests.runtime.training.generated.job import LOCAL, VARIABLE, Job
 from tests.runtime.training.generated.order import SEED, order_of
 from tests.runtime.training.generated.plain import Result
 from tests.runtime.training.generated.refusals import cause_of
-from tests.runtime.training.generated.stateful import PER_CALL
 from tests.runtime.worker.agent_stub import AgentStub
 
 SHARE = 1e-3
@@ -110,7 +109,7 @@ def _depends_on_cutting(job: Job) -> bool:
         or job.precision != "fp32"
         or job.compression != "none"
         or ("batch_norm" in job.layers and job.workers * job.accumulate > 1)
-        or (job.layers & PER_CALL and job.accumulate > 1)
+        or (job.strategy in LOCAL and job.layers & {"tally", "tally_in_dict"})
     )
 
 
