@@ -109,6 +109,11 @@ REFUSALS = (
         lambda job: job.layers & {"cluster_sizes", "idle", "queue", "tally_in_dict"},
     ),
     Refusal(
+        "a dict in a layer of a stage",
+        r"A layer changes its attribute 'blocks.*\.figures'",
+        _under(*MESHED, has=lambda job: "tally_in_dict" in job.layers),
+    ),
+    Refusal(
         "a sum that is reset, without waiting for the others",
         "A step adds to 'blocks.*load' and changes it after dist.backward",
         _under(SERVER, has=lambda job: "expert_load" in job.layers),
