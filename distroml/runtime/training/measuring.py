@@ -16,6 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training import modes
+from distroml.runtime.training.changes.places import places_of
+from distroml.runtime.training.changes.shared import Shared, shared_of
+from distroml.runtime.training.changes.snapshot import Snapshot
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.plain_values import Aside
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of, schedulers_of
@@ -44,7 +47,7 @@ def measuring(state: TrainState) -> Iterator[None]:
     """Wrap an evaluation. If it raises it will be repeated, so all its changes are undone."""
     settings = [read() for read, _ in _SETTINGS]
     statistics = [_Statistics(module) for module in _moving(state.model)]
-    undo = _undo(state)
+    undo, counted = _undo(state), _counted(state.model)
     try:
         called = state.module if isinstance(state.module, nn.Module) else state.model
         with modes.kept(state.model, called):
@@ -59,6 +62,20 @@ def measuring(state: TrainState) -> Iterator[None]:
         _release_from_inference(state.model.modules())
         for one in statistics:
             one.put_back()
+        for shared, values in counted:
+            shared.put(values)
+
+
+def _counted(model: nn.Module) -> list[tuple[Shared, Tensor]]:
+    """What layers change in any call, with its values. Each worker would count its own share of the held-out samples."""
+    places = places_of(model)
+    if places is None or not places.all or places.adapter.spec.resources.workers == 1:
+        return []
+    return [
+        (one, one.flat().clone())
+        for one in shared_of(dict(model.named_modules()), places)
+        if one.place.is_shared and one.place.in_forward and not one.place.changes_in_evaluation
+    ]
 
 
 class _Statistics:
@@ -99,8 +116,12 @@ def _undo(state: TrainState) -> Callable[[], None]:
     ]
     aside = Aside()
     schedules = {name: lr_schedule.dump(one, aside) for name, one in schedulers_of(state).items()}
+    places = places_of(state.model)
+    attributes = None if places is None else Snapshot(places, state.model.modules())
 
     def undo() -> None:
+        if attributes is not None:
+            attributes.put_back()
         state.values = values
         for group, former in zip(param_groups_of(state), options, strict=False):
             group.update(former)

@@ -14,7 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from distroml.runtime.control.console import say
 from distroml.runtime.training.changes.places import Places
+from distroml.runtime.training.changes.rules import Rule
+from distroml.runtime.training.changes.source import is_torch
 from distroml.runtime.training.changes.shared import Shared, shared_of
 from distroml.runtime.training.torch_compat import buffer_table
 
@@ -41,6 +44,7 @@ class RunningStatistics:
         self._parts: list[tuple[dict[str, Tensor], int]] = []
         """What the present shard's parts have made of those that do not go on, with their samples; the earlier ones as one."""
         self._samples = 1
+        self._told: set[str] = set()
 
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
         """Use the buffers that ``modules`` have now, if they have changed."""
@@ -148,10 +152,21 @@ class RunningStatistics:
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
             part = packed[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
             values = self._merged(one, part.view(one.first.dtype), shares)
+            if one.rule is Rule.UNKNOWN and len(holders) > 1 and self._shared is self._remembered:
+                self._tell_if_changed(one, part[0], self._before[at : at + one.nbytes])
             one.put(values)
             if one.path in self._starts:  # a step may call dist.backward again
                 self._starts[one.path] = values
             at += one.nbytes
+
+    def _tell_if_changed(self, one: Shared, now: Tensor, before: Tensor) -> None:
+        is_new = one.path not in self._told and one.place.is_buffer
+        if is_new and not is_torch(type(one.place.owner)) and not now.equal(before):
+            self._told.add(one.path)
+            say(
+                f"All workers have changed the buffer '{one.path}' alike, so that counts once. If it counts samples or tokens, "
+                f'say so in the adapter: state_rules = {{"{one.path}": "sum"}}.'
+            )
 
     def _of_parts(self) -> dict[str, Tensor]:
         shares = _shares([count for _, count in self._parts])

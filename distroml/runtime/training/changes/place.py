@@ -39,6 +39,8 @@ class Place:
     """Whether a step changes it before ``dist.backward``."""
     changes_late: bool = False
     """Whether a step changes it after ``dist.backward``."""
+    changes_in_evaluation: bool = False
+    """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
     holds_number: bool = False
     """Whether it began as a number of Python."""
     problem: str = ""
@@ -139,6 +141,7 @@ def declared(place: Place, rule: Rule) -> Place:
         is_shared=fits and rule is not Rule.LOCAL,
         in_forward=place.in_forward,
         changes_late=place.changes_late,
+        changes_in_evaluation=place.changes_in_evaluation,
         holds_number=is_number(place.value),
     )
 
@@ -165,8 +168,10 @@ def _rule_of(place: Place, change: Change) -> Rule:
     is_whole = is_tensor and not (value.is_floating_point() or value.is_complex())
     rule = rules.rule_of(key, new, is_whole=is_whole)
     if rule is Rule.ONCE:
-        is_lazy = key in found.guarded.get(key, ()) and value is None
-        return Rule.LOCAL if is_constant and is_lazy and found.layer is not None else rule
+        is_lazy = is_constant and key in found.guarded.get(key, ()) and value is None
+        is_derived = key not in {*new.uses, *found.used, *found.conditional}
+        is_remade = is_lazy or (is_derived and not is_number(value) and not place.is_buffer)
+        return Rule.LOCAL if is_remade and found.layer is not None else rule
     if place.is_buffer and not rule.goes_on:
         return rule
     is_remade = key in found.conditional and place.is_buffer and not _is_saved(place)

@@ -18,9 +18,9 @@ from distroml.runtime.training.changes.place import Place, declared
 from distroml.runtime.training.changes.rules import DECLARED, Rule
 from distroml.runtime.training.changes.survey import Survey
 from distroml.runtime.training.changes.terms import Key
-from distroml.runtime.training.torch_compat import NormBase
 
 _OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
+"""By name, since a scripted layer has lost its class."""
 
 
 class Beside(Protocol):
@@ -77,7 +77,7 @@ class Places:
         if place := self.get(module, name):
             return place.rule
         package = type(module).__module__
-        if (isinstance(module, NormBase) and name in _OF_NORMS) or package.startswith("torch.ao."):
+        if name in _OF_NORMS or package.startswith("torch.ao."):
             return Rule.RUNNING
         # Parametrizations are given weights, not data.
         return Rule.ONCE if package.startswith("torch.nn.utils.") else Rule.UNKNOWN

@@ -120,7 +120,8 @@ def merged(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor | 
 
 
 def is_unchanged(rows: Tensor, start: Tensor) -> bool:
-    return bool(_equal(rows, start).all())
+    has_same_bits = rows.view(torch.uint8).equal(start.view(torch.uint8).expand(len(rows), -1))
+    return has_same_bits or bool(_equal(rows, start).all())
 
 
 def _mean(rows: Tensor, shares: Tensor) -> Tensor:

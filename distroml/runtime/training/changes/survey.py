@@ -94,6 +94,9 @@ class Survey:
             known = [Change(*one, self._is_constant(*one, changes)) for one in by]
             places[key] = judged(place, known)
         places |= dict(self._of_copies(places))
+        for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
+            for key in places.keys() & {one for key in found.late for one in self._meant_by(key, found)}:
+                places[key] = replace(places[key], changes_in_evaluation=True)
         return sorted(places.values(), key=lambda one: one.path)
 
     def _place(self, key: Key) -> Place:

@@ -85,6 +85,10 @@ class Carried:
         """What else steps change; None for the runtime's own models, and for jobs of the first arithmetic."""
         self._things: Callable[[], dict[str, Any]] = dict
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy of the adapter, such as that of a loader's process, needs no model."""
+        return vars(self) | {"places": None, "_things": dict}
+
     def follow(self, state: TrainState) -> TrainState:
         """Find out what steps will change beside the weights of a new ``state``, which is returned."""
         is_builtin = type(self._adapter).__module__.startswith("distroml.")
@@ -205,7 +209,7 @@ class Carried:
     def trained(self, state: TrainState) -> tuple[dict[str, nn.Module], list[Optimizer]]:
         """The models that an optimizer trains, by name, and the optimizers: their gradients are
         averaged over all workers."""
-        found = self.beside(state)
+        found = self.beside(self.follow(state))  # the adapter may have made a state of its own
         optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
         moved = {
             id(parameter)
