@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from distroml.runtime.control.console import say
 from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.changes.rules import Rule
-from distroml.runtime.training.changes.source import is_torch
 from distroml.runtime.training.changes.shared import Shared, shared_of
+from distroml.runtime.training.changes.source import is_torch
 from distroml.runtime.training.torch_compat import buffer_table
 
 

@@ -124,9 +124,13 @@ def test_no_rank_ever_has_as_much_as_the_model(agent: AgentStub) -> None:
         ("Clamps", "'0.weight' was changed by something other than an optimizer"),
         ("PenalizesGradients", "create_graph=True"),
         ("CopiesTheModel", "cannot be copied"),
-        ("ComputesAfterBackward", "uses the parameter '0.weight' after dist.backward"),
     ],
 )
 def test_what_would_go_wrong_is_refused(agent: AgentStub, name: str, told: str) -> None:
     with pytest.raises(RankFailed, match=told):
         play(agent, job("fsdp", 2, **own(name, steps=2)))
+
+
+def test_a_step_may_call_the_model_after_its_update(agent: AgentStub) -> None:
+    fields = own("ComputesAfterBackward", workers=2, steps=3)
+    assert play(agent, job("fsdp", **fields)).outcome == undisturbed(agent, job(**fields)).outcome

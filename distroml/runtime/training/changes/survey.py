@@ -95,7 +95,8 @@ class Survey:
             places[key] = judged(place, known)
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
-            for key in places.keys() & {one for key in found.late for one in self._meant_by(key, found)}:
+            meant = {one for key in found.late for one in self._meant_by(key, found)}
+            for key in places.keys() & meant:
                 places[key] = replace(places[key], changes_in_evaluation=True)
         return sorted(places.values(), key=lambda one: one.path)
 

@@ -49,7 +49,9 @@ def then(action: Callable[[Any, Any], object]) -> type[Wide]:
 @pytest.mark.parametrize("name", KINDS)
 def test_each_kind_of_training_has_the_same_bits_or_is_told_what_to_do(name: str) -> None:
     kind, gathers = getattr(trained_kinds, name), name in NEED_WEIGHTS
-    if gathers or name in REFUSED:
+    if name == "Averaged":  # it gets the weights when it uses them
+        assert train(kind, 2, distributed=zero(copies=1)).digest == train(kind, 2).digest
+    elif gathers or name in REFUSED:
         with pytest.raises(DistroMLError, match=REFUSED.get(name, "gather_after_update: true")):
             train(kind, 2, distributed=zero())
     if name in REFUSED:
@@ -144,11 +146,6 @@ def test_what_a_step_may_do_after_backward(action: Any, stage: int | None) -> No
             lambda state, view: state.model[0].weight.grad.norm(),
             "gradient of '0.weight'.*dist.clip",
         ),
-        (
-            lambda state, view: state.model[0].weight.data.clamp_(-1, 1),
-            "'0.weight' after optimizer",
-        ),
-        (lambda state, view: torch._foreach_norm([view]), "'0.bias' after optimizer"),
         (lambda state, view: state.optimizer.state[state.model[0].bias], "part of the optimizer's"),
         (lambda state, view: state.optimizer.state_dict(), "part of the optimizer's"),
     ],
@@ -161,6 +158,25 @@ def test_a_part_is_never_taken_for_the_whole(use: Any, told: str) -> None:
 
     with pytest.raises(DistroMLError, match=told):
         train(then(action), ranks=1, distributed=zero(zero_stage=2))
+
+
+def test_a_view_that_was_made_before_the_update_has_the_whole_weights_after_it() -> None:
+    def action(state: Any, dist: Any) -> None:
+        view = state.model.state_dict()["0.bias"]
+        state.optimizer.step()
+        view.div_(torch._foreach_norm([view])[0])
+
+    sharded = train(then(action), steps=3, distributed=zero(copies=1))
+    assert sharded.digest == train(then(action), steps=3).digest
+
+
+def test_weights_are_refused_to_code_that_was_not_foreseen_to_use_them() -> None:
+    def action(state: Any, dist: Any) -> None:
+        state.optimizer.step()
+        state.optimizer.param_groups[0]["params"][0].data.clamp_(-1, 1)
+
+    with pytest.raises(DistroMLError, match=r"'0.weight' after optimizer.*gather_after_update"):
+        train(then(action), ranks=1, distributed=zero())
 
 
 @pytest.mark.parametrize("copies", [1, 2])
@@ -185,7 +201,6 @@ def test_a_hook_of_the_optimizer_never_sees_stale_weights() -> None:
             optimizer.register_step_post_hook(normalize)
             return optimizer
 
-    with pytest.raises(DistroMLError, match="gather_after_update: true"):
-        train(Normalized, ranks=1, distributed=zero())
-    gathering = train(Normalized, steps=3, distributed=zero(gather_after_update=True))
-    assert gathering.digest == train(Normalized, ranks=1, steps=3).digest
+    for knobs in (zero(copies=1), zero(gather_after_update=True)):
+        gathering = train(Normalized, steps=3, distributed=knobs)
+        assert gathering.digest == train(Normalized, ranks=1, steps=3).digest
