@@ -136,7 +136,7 @@ class GradientSync:
 
         Args:
             loss: already divided by the samples of the global batch: gradients are summed. None: this part has none.
-            silent: the shard holds no sample of the batch; its gradients count as zeros.
+            silent: the part holds no sample or target of the batch; its gradients count as zeros.
             adding: an earlier part of the same shard was here.
             notes: of all shards of this rank, to ride along with the last one (see ``OrderedSum``).
 
@@ -196,7 +196,8 @@ class GradientSync:
             self._sparse.add(index)
             gradient = gradient.to_dense()
         if self._silent:
-            target.zero_()
+            if not self._adding:
+                target.zero_()
         elif self._adding or self._arrived[index]:
             target.add_(gradient)
         else:

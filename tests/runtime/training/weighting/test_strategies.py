@@ -15,10 +15,10 @@ STEPS = 4
 
 
 class Padded(FrameworkAdapter):
-    """Of three shards, the first begins with a sample without targets, and the last has none at all."""
+    """Of three shards, the first begins with a sample without targets, the second ends with one, and the last has no other."""
 
     asks: ClassVar[dict[str, Any]] = {}
-    lengths = (0, 6, 0, 5, 1, 0, 2, 3, 0, 6, 1, 0)
+    lengths = (0, 6, 0, 5, 0, 0, 2, 3, 0, 6, 0, 0)
 
     def build_model(self, spec):
         torch.manual_seed(0)
