@@ -24,7 +24,7 @@ SIDES = {
     "pipeline": Side({"strategy": "pipeline"}, 9 / WORKERS),
     "tensor": Side({"strategy": "tensor"}, 9 / WORKERS),
     "hybrid": Side(
-        {"strategy": "hybrid", "mesh": {"shard": 2, "pipeline": 2}}, 8 / WORKERS + 2 / 2
+        {"strategy": "hybrid", "mesh": {"shard": 2, "pipeline": 2}}, 6 / WORKERS + 3 / 2
     ),
     "data_parallel": Side({}, 4 + 1 + 1 / WORKERS),
 }

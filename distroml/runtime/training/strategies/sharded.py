@@ -50,6 +50,8 @@ class ShardedStrategy(Strategy, ABC):
     """Whether each rank has all parameters between steps; the held tensors are then views of them."""
     has_whole_gradients = False
     """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
+    sums_after_passes = False
+    """Whether gradients reach the held tensors only after all passes. Until then the passes can use that memory."""
     for_whole_gradients = "For whole gradients use distributed.strategy: zero."
     for_whole_weights = "Use distributed: {strategy: zero, gather_after_update: true}."
     """What errors advise."""
@@ -103,6 +105,8 @@ class ShardedStrategy(Strategy, ABC):
         finally:
             self.end_step()
             self.sums.clear()
+            if self.sums_after_passes:
+                self.pieces.gradient_memory.clear()
 
     # --- generations -------------------------------------------------------------------------------------------
 
