@@ -85,7 +85,7 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
         operand = _scalar_operand(node) if name in ("Mul", "Div") else None
         if name == "Mul" and operand == 0:
             continue
-        if name == "Div" and operand == samples and _addends(inputs[0]) == samples:
+        if name == "Div" and operand == samples and _means_in(inputs[0]) == samples:
             yield Term(Kind.MEAN, samples)  # of a loop over the samples
         elif operand is not None:
             waiting.append((inputs[0], scaling.by(name, abs(operand))))
@@ -100,12 +100,12 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
 
 
 def _term(node: Node, scaling: _Scaling) -> Term:
-    name, (factor, divisor) = _name(node), scaling
-    is_loss = name in _CROSS_ENTROPIES or name in _ELEMENTWISE_LOSSES
-    is_of_samples = is_loss or not _follows_reduction(node)
-    if name in ("Sum", "Nansum", "Dot") or (
-        is_loss and saved_by(node, "reduction") != _MEAN_REDUCTION
-    ):
+    name, is_of_samples = _name(node), _is_loss(node) or not _follows_reduction(node)
+    if name == "Sum" and _name(before := _inputs(node)[0]) == "Div":
+        operand = _scalar_operand(before)  # as in (x / count).sum()
+        scaling = scaling if operand is None else scaling.by("Div", abs(operand))
+    factor, divisor = scaling
+    if _is_sum(node):
         if divisor is not None:
             return Term(Kind.DIVIDED, divisor, is_of_samples, factor)
         return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor, is_of_samples)
@@ -157,12 +157,24 @@ def _scalars_in(node: Node) -> list[Node] | None:
     return _inputs(reduced) if is_stack else None
 
 
-def _addends(node: Node) -> int:
-    """How many losses Python's ``sum`` has added up to give ``node``; 0 if it is no sum."""
-    count = 0
+def _means_in(node: Node) -> int:
+    """How many losses Python's ``sum`` has added up to give ``node``; 0 if it is no sum, or one of sums."""
+    if _name(node) != "Add" or _is_sum(_inputs(node)[-1]):
+        return 0
+    count = 1
     while _name(node) == "Add" and len(inputs := _inputs(node)) == 2:
         count, node = count + 1, inputs[0]
-    return count + (count > 0 or _name(node) == "Add")
+    return count
+
+
+def _is_loss(node: Node) -> bool:
+    return _name(node) in _CROSS_ENTROPIES or _name(node) in _ELEMENTWISE_LOSSES
+
+
+def _is_sum(node: Node) -> bool:
+    if _is_loss(node):
+        return bool(saved_by(node, "reduction") != _MEAN_REDUCTION)
+    return _name(node) in ("Sum", "Nansum", "Dot")
 
 
 def _follows_reduction(node: Node) -> bool:

@@ -63,6 +63,7 @@ ONE_MEAN = {
     "mask": lambda x, y: (errors(x, y) * (y >= 0)).sum() / ((y >= 0).sum() + 1e-8),
     "mean by mean": lambda x, y: each(x, y).mean() / (y >= 0).float().mean(),
     "nanmean": lambda x, y: each(x, y).masked_fill(y < 0, torch.nan).nanmean(),
+    "divided first": lambda x, y: (each(x, y) / (y >= 0).sum()).sum(),
     "chosen": lambda x, y: errors(x, y)[y >= 0].mean(),
     "chosen for torch's loss": lambda x, y: functional.mse_loss(x[y >= 0][:, 0], y[y >= 0].float()),
     "NaN made zero": lambda x, y: entropy(x, y).nan_to_num(),
@@ -114,6 +115,17 @@ def test_what_cannot_be_read_is_refused_only_where_counts_differ(name):
     assert not add_up(shares, is_first_step=False)
     if name != "second term over other targets":
         assert_adds_up(UNCLEAR[name], FULL)
+
+
+def test_two_sums_over_two_targets_of_two_samples_are_no_loop_over_the_samples():
+    x, y = INPUTS[:2] @ WEIGHT, PADDED[[1, 1]]
+    loss = sum(
+        entropy(*pair, reduction="sum") for pair in zip(x.chunk(2, 1), y.chunk(2, 1), strict=True)
+    )
+    assert (
+        share_of(loss / 2, None, 2, None).divisors
+        == share_of(each(x, y).sum() / 2, None, 2, None).divisors
+    )
 
 
 def test_a_declared_count_is_taken_as_it_is():
