@@ -20,7 +20,7 @@ MAX_SEARCHED = 1_000_000
 """Objects that are looked at for the names of tensors, the nearest ones first."""
 _OURS = tuple(f"distroml.runtime.training.{one}" for one in ("state.", "dist", "batches."))
 """Objects that an adapter may keep, but whose contents are the runtime's."""
-_CODE = (type, ModuleType, FunctionType, MethodType)
+_CODE = (type, ModuleType, FunctionType)
 
 
 class Copy(NamedTuple):
@@ -121,7 +121,9 @@ def _parts(one: Any) -> Iterator[tuple[object, Any]]:
     is_ours = type(one).__module__.startswith(_OURS)
     if is_ours or issubclass(type(one), (Tensor, *_CODE)):
         return
-    if isinstance(one, dict):
+    if isinstance(one, MethodType):
+        yield "__self__", one.__self__
+    elif isinstance(one, dict):
         for place, (key, value) in enumerate(dict.items(one)):
             yield key if isinstance(key, str) else place, value
     elif isinstance(one, (list, tuple, deque)):
