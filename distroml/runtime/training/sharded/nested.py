@@ -10,10 +10,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from distroml.runtime.training.state.optimizer_state import FURTHER_STATE
 from distroml.runtime.training.torch_compat import HOOKS_SUFFIX, tree_leaves
 
-INNER = "#state"
-"""Begins the prefix that the slots of a further state have in a checkpoint."""
 _WRAPPED_METHODS = ("step", "add_param_group")
 """Schedulers and the runtime put these into an instance, bound to it."""
 
@@ -42,7 +41,7 @@ def owners_of_states(layers: Sequence[Optimizer]) -> dict[str, list[int]]:
     states = list(sharing.values())
     if getattr(type(layers[0]), "state_dict", None) is not Optimizer.state_dict:
         states.sort(key=lambda places: places == [0])
-    return {f"{INNER}{at}/" if at else "": places for at, places in enumerate(states)}
+    return {f"{FURTHER_STATE}{at}/" if at else "": places for at, places in enumerate(states)}
 
 
 class Copy:

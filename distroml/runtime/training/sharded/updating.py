@@ -25,9 +25,10 @@ from distroml.runtime.training.sharded.cutting import Part
 from distroml.runtime.training.sharded.guards import ShardedGradient, ShardedSlots, state_is_sharded
 from distroml.runtime.training.sharded.lending import Lending
 from distroml.runtime.training.sharded.lent_memory import Slots as Slots
-from distroml.runtime.training.sharded.nested import INNER, layers_of, owners_of_states
+from distroml.runtime.training.sharded.nested import layers_of, owners_of_states
 from distroml.runtime.training.sharded.optimizers import is_known, refusal, takes_stand_ins
 from distroml.runtime.training.state.memory_layout import laid_out
+from distroml.runtime.training.state.optimizer_state import FURTHER_STATE
 from distroml.runtime.training.state.plain_values import Aside, to_plain
 
 _USUAL_KEYS = frozenset(("state", "param_groups"))
@@ -335,7 +336,7 @@ def _with_prefix(slots: Slots, prefix: str) -> Slots:
     if prefix:
         own = (slot for slot in slots if str(slot).startswith(prefix))
         return {slot.removeprefix(prefix): slots[slot] for slot in own}
-    return {slot: one for slot, one in slots.items() if not str(slot).startswith(INNER)}
+    return {slot: one for slot, one in slots.items() if not str(slot).startswith(FURTHER_STATE)}
 
 
 def _no_tensors(slots: Slots) -> Slots:

@@ -59,6 +59,10 @@ class ParameterServer(DecoupledStrategy):
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
+    def outline(self, state: TrainState) -> dict[str, Tensor]:
+        with self.push_rules.set_aside():
+            return super().outline(state)
+
     def serialize_state(self, state: TrainState) -> StateBlob:
         with self.push_rules.set_aside():
             blob, served = super().serialize_state(state), self.servers.pieces.saved_as

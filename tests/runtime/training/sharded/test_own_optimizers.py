@@ -78,6 +78,8 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
     kind = job_with(own.LookaheadWithState)
     with pytest.raises(DistroMLError, match="in the form of its own state_dict"):
         train(kind, 2, before=train(kind, 2, steps=1), distributed=STRATEGIES["zero"])
+    with pytest.raises(DistroMLError, match="its load_state_dict takes another form"):
+        train(kind, 2, before=train(kind, 2, steps=1, distributed=STRATEGIES["zero"]))
 
 
 @pytest.mark.parametrize(
