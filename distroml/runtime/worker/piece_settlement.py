@@ -23,7 +23,7 @@ from distroml.runtime.training.pieces.state_transfer import Arrived, Transfer, p
 from distroml.runtime.training.pieces.transfer import gather_values, send_pieces
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.state.at_rest import contents_of, with_model
-from distroml.runtime.training.state.former_names import present_name, renamed
+from distroml.runtime.training.state.former_names import present_name
 from distroml.runtime.training.state.snapshot import (
     check_same_model,
     model_of,
@@ -201,7 +201,7 @@ class PieceSettlement(Settlement):
             for piece in (COMMON, *self._layout.held_by(self._group.rank))
         }
         if not is_own:
-            pieces = {piece: renamed(one) for piece, one in pieces.items()}
+            pieces = {piece: self._adopted(one) for piece, one in pieces.items()}
         common, step = pieces.pop(COMMON), manifest.step
         if weights_only:
             common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
