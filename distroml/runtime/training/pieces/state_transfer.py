@@ -115,8 +115,9 @@ class Transfer:
         self._group.broadcast(torch.frombuffer(first, dtype=torch.uint8), self._source)
         if rest := bytearray(header[_HEADER_BYTES:]):
             self._pass_on(torch.frombuffer(rest, dtype=torch.uint8))
+        room = room_for(parcel.tensors, ROUND_BYTES)
         for parts in in_rounds(parcel.tensors, ROUND_BYTES):
-            self._pass_on(parts[0] if len(parts) == 1 else torch.cat(parts))
+            self._pass_on(joined(parts, room))
 
     def receive(self) -> Arrived:
         """Receive the state, on a rank that is behind."""
@@ -126,8 +127,10 @@ class Transfer:
             self._pass_on(rest)
             header += bytes(rest.numpy())
         arrived = allocate(header)
-        for parts in in_rounds(list(arrived.blob.tensors.values()), ROUND_BYTES):
-            flat = torch.empty(sum(map(len, parts)), dtype=torch.uint8)
+        tensors = list(arrived.blob.tensors.values())
+        room = room_for(tensors, ROUND_BYTES)
+        for parts in in_rounds(tensors, ROUND_BYTES):
+            flat = room[: sum(map(len, parts))]
             self._pass_on(flat)
             for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
                 part.copy_(came)
@@ -139,8 +142,9 @@ class Transfer:
         sizes = [header_bytes - len(header)] * (header_bytes > len(header))
         full, rest = divmod(state_bytes, ROUND_BYTES)
         sizes += [ROUND_BYTES] * full + [rest] * (rest > 0)
+        room = torch.empty(0 if self._direct else max(sizes, default=0), dtype=torch.uint8)
         for size in sizes:
-            self._pass_on(torch.empty(0 if self._direct else size, dtype=torch.uint8))
+            self._pass_on(room[:size])
 
     def _first(self) -> tuple[int, int, bytes]:
         """Exchange the first message: the sizes of header and state in bytes, and the start of the
@@ -188,6 +192,18 @@ def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tens
                 parts, room = [], round_bytes
     if parts:
         yield parts
+
+
+def room_for(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
+    """Memory for all rounds of these tensors. A new block for each round would leave the heap full of holes."""
+    return torch.empty(min(round_bytes, sum(one.nbytes for one in tensors)), dtype=torch.uint8)
+
+
+def joined(parts: list[Tensor], room: Tensor) -> Tensor:
+    """The bytes of a round as one tensor; in ``room`` if they have to be copied."""
+    if len(parts) <= 1:
+        return parts[0] if parts else room[:0]
+    return torch.cat(parts, out=room[: sum(map(len, parts))])
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

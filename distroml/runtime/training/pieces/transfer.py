@@ -12,7 +12,14 @@ from torch import Tensor
 from distroml.runtime.layout.versions import Move
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.pieces.state_transfer import ROUND_BYTES, allocate, in_rounds, pack
+from distroml.runtime.training.pieces.state_transfer import (
+    ROUND_BYTES,
+    allocate,
+    in_rounds,
+    joined,
+    pack,
+    room_for,
+)
 from distroml.runtime.training.state.train_state import StateBlob
 
 _T = TypeVar("_T")
@@ -78,11 +85,15 @@ def _exchange_tensors(
     share_bytes = max(1, ROUND_BYTES // partners)
     sending = [in_rounds(one, share_bytes) for one in outgoing]
     receiving = [in_rounds(one, share_bytes) for one in incoming]
+    out, into = (
+        room_for([tensor for one in side for tensor in one], share_bytes * partners)
+        for side in (outgoing, incoming)
+    )
     for _ in range(-(-longest_bytes // share_bytes)):
         parts, sent = _next_round(sending)
         targets, received = _next_round(receiving)
-        flat = torch.empty(sum(received), dtype=torch.uint8)
-        group.duplex.all_to_all(flat, torch.cat([flat[:0], *parts]), received, sent)
+        flat = into[: sum(received)]
+        group.duplex.all_to_all(flat, joined(parts, out), received, sent)
         if targets:
             torch_compat.foreach_copy(targets, flat.split([len(one) for one in targets]))
 
