@@ -67,14 +67,14 @@ def measuring(state: TrainState) -> Iterator[None]:
 
 
 def _counted(model: nn.Module) -> list[tuple[Shared, Tensor]]:
-    """What layers change in any call, with its values. Each worker would count its own share of the held-out samples."""
+    """What forward passes change, with its values. Each worker would count its own share of the held-out samples."""
     places = places_of(model)
     if places is None or not places.all or places.adapter.spec.resources.workers == 1:
         return []
     return [
         (one, one.flat().clone())
         for one in shared_of(dict(model.named_modules()), places)
-        if one.place.is_shared and one.place.in_forward and not one.place.changes_in_evaluation
+        if one.place.is_shared and one.place.changes_early and not one.place.changes_in_evaluation
     ]
 
 

@@ -140,6 +140,7 @@ def declared(place: Place, rule: Rule) -> Place:
         rule,
         is_shared=fits and rule is not Rule.LOCAL,
         in_forward=place.in_forward,
+        changes_early=place.changes_early,
         changes_late=place.changes_late,
         changes_in_evaluation=place.changes_in_evaluation,
         holds_number=is_number(place.value),
@@ -169,6 +170,7 @@ def _rule_of(place: Place, change: Change) -> Rule:
     rule = rules.rule_of(key, new, is_whole=is_whole)
     if rule is Rule.ONCE:
         is_lazy = is_constant and key in found.guarded.get(key, ()) and value is None
+        is_lazy &= key not in new.uses
         is_derived = key not in {*new.uses, *found.used, *found.conditional}
         is_remade = is_lazy or (is_derived and not is_number(value) and not place.is_buffer)
         return Rule.LOCAL if is_remade and found.layer is not None else rule

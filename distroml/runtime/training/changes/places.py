@@ -26,7 +26,7 @@ _OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
 class Beside(Protocol):
     """The attributes of an adapter that have a ``state_dict``."""
 
-    def things(self) -> Mapping[str, Any]: ...
+    things: Callable[[], Mapping[str, Any]]
 
     def remember(self) -> Callable[[], None]: ...
 
@@ -58,6 +58,10 @@ class Places:
         """Whether code after ``dist.backward`` names the model."""
         for pattern, word in adapter.state_rules.items():
             self._declare(pattern, word, survey)
+        self.constants = [
+            (one, one.value) for one in survey.numbers() if not self.get(one.owner, one.name)
+        ]
+        """Numbers that no code is known to change, with their first values. They are saved if some does."""
 
     @property
     def has_copies(self) -> bool:

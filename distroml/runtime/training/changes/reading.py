@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, repeat
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -33,6 +34,8 @@ _OPERATORS: dict[type, str] = {
     ast.MatMult: "matmul",
 }  # fmt: skip
 _OF_COLLECTIONS = ("append", "appendleft", "extend", "insert", "pop", "popleft", "clear", "update")
+_CALLING = ("checkpoint", "step", "apply")
+"""These call their first argument with the others."""
 _UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
 _RANDOM = ("rand", "normal", "uniform", "bernoulli", "multinomial")
 _COLLECTIONS = (list, tuple, dict, nn.ModuleList, nn.Sequential)
@@ -45,6 +48,15 @@ class Call(NamedTuple):
     arguments: Sequence[Term]
     is_late: bool
     is_conditional: bool
+
+
+@dataclass(eq=False)
+class _Inner:
+    """A function that is defined within another one."""
+
+    definition: source.Definition
+    within: FunctionType
+    names: dict[str, Term]
 
 
 @dataclass(eq=False)
@@ -74,6 +86,16 @@ def updated(key: Key) -> Key:
     return key[0], f"{key[1]}'"
 
 
+def _asked(key: Key) -> Key:
+    """Stands for an attribute that only decides which branch is taken."""
+    return key[0], f"{key[1].removesuffix('?')}?"
+
+
+def sources(keys: Iterable[Key]) -> set[Key]:
+    """The attributes among the ``uses`` of a term, however it depends on them."""
+    return {(owner, name.removesuffix("?")) for owner, name in keys}
+
+
 def read(
     function: Callable[..., Any], arguments: Sequence[Term], *, is_late: bool = False
 ) -> Findings:
@@ -91,6 +113,7 @@ def read(
     if not reader.is_late:
         reader.found.used |= (returned or DATA).uses.keys()
     (reader.found.late if reader.is_late else reader.found.early).update(reader.stored)
+    reader.found.used = sources(reader.found.used)
     return reader.found
 
 
@@ -109,15 +132,22 @@ class _Reader:
         self, called: object, arguments: Sequence[Term], named: dict[str, Term], rest: Term
     ) -> Term | None:
         """What a call returns; None if it cannot be read."""
+        if isinstance(called, partial):
+            first = [Term(thing=one) for one in called.args]
+            more = {name: Term(thing=one) for name, one in called.keywords.items()}
+            return self.follow(called.func, [*first, *arguments], more | named, rest)
         function, bound = source.function_of(called)
-        if function is None or function in self._stack or len(self._stack) >= MAX_DEPTH:
-            return None
-        if not self._calls_left or (definition := source.definition_of(function)) is None:
+        definition, closure = None, {}
+        if isinstance(called, _Inner):
+            function, definition, closure = called.within, called.definition, called.names
+        elif function is not None and function not in self._stack:
+            definition = source.definition_of(function)
+        if not (function and definition and self._calls_left) or len(self._stack) >= MAX_DEPTH:
             return None
         self._calls_left -= 1
         given = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
         outer = self._names, self._returned
-        self._names, self._returned = _bind(definition.args, given, named, rest), []
+        self._names, self._returned = closure | _bind(definition.args, given, named, rest), []
         self._stack.append(function)
         if isinstance(definition, ast.Lambda):
             self._returned.append(self._term(definition.body))
@@ -150,6 +180,8 @@ class _Reader:
                 self._returned.append(self._under_conditions(self._term(value)))
             case ast.Expr(value):
                 self._term(value)
+            case ast.FunctionDef(name):
+                self._names[name] = Term(thing=_Inner(node, self._stack[-1], self._names))
             case ast.If(test, body, orelse):
                 self._branch(test, body, orelse)
             case ast.For(target, over, body):
@@ -242,11 +274,11 @@ class _Reader:
 
     def _note_guarded(self, key: Key | None) -> None:
         for condition in self._conditions:
-            for guard in condition.uses:
+            for guard in sources(condition.uses):
                 self.found.guarded.setdefault(guard, set()).add(key)
 
     def _under_conditions(self, term: Term) -> Term:
-        uses = {key: Use.OTHER for one in self._conditions for key in one.uses}
+        uses = {_asked(key): Use.OTHER for one in self._conditions for key in one.uses}
         return replace(term, uses={**uses, **term.uses}) if uses else term
 
     def _key(self, owner: Term, name: str) -> Key | None:
@@ -281,7 +313,7 @@ class _Reader:
                 both = [self._term(left), self._term(right)]
                 return self._operate(_OPERATORS.get(type(operator), ""), both, {})
             case ast.IfExp(test, body, orelse):
-                uses = terms.opaque([self._term(test)]).uses
+                uses = dict.fromkeys(map(_asked, self._term(test).uses), Use.OTHER)
                 term = terms.either(self._term(body), self._term(orelse))
                 return replace(term, uses={**uses, **term.uses})
             case ast.Compare(left, [ast.Is() | ast.IsNot()]):
@@ -298,7 +330,7 @@ class _Reader:
                     self._loop(one.target, one.iter, lambda: None)
                 return self._term(node.value if isinstance(node, ast.DictComp) else node.elt)
             case ast.Lambda():
-                return Term()
+                return Term(thing=_Inner(node, self._stack[-1], self._names))
         inner_nodes = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr))
         return terms.opaque(map(self._term, inner_nodes))
 
@@ -322,7 +354,7 @@ class _Reader:
         if isinstance(thing, property) and thing.fget and not source.is_library(type(owner.thing)):
             return self.follow(thing.fget, [owner], {}, Term()) or Term()
         key = self._key(owner, name)
-        if key is None or (callable(thing) and not isinstance(thing, Tensor)):
+        if key is None or isinstance(thing, (nn.Module, type, FunctionType, MethodType)):
             return replace(terms.opaque([owner]), thing=thing)
         if key in self.stored:
             old = {key: Use.SCALED} if key in self.found.conditional else {}  # by 0 or by 1
@@ -362,7 +394,11 @@ class _Reader:
             returned = self.follow(called, arguments, named, terms.opaque(everything))
             if returned is not None:
                 return returned
+        if name in _CALLING and arguments and self._is_worth_following(arguments[0].thing, []):
+            rest = terms.opaque(arguments[1:])
+            return self.follow(arguments[0].thing, arguments[1:], {}, rest) or rest
         if isinstance(called, nn.Module):
+            self.found.late_objects += [called] * self.is_late
             return terms.call(type(called).__name__.lower(), [terms.opaque(everything)], {})
         if getattr(called, "__module__", None) in _UNREPEATABLE:
             return replace(DATA, over=Over.OTHER)
@@ -428,13 +464,16 @@ class _Reader:
         return source.attribute_of(owner.thing, name)
 
     def _is_worth_following(self, called: object, arguments: list[Term]) -> bool:
-        function, bound = source.function_of(called)
+        if isinstance(called, _Inner):
+            return True
+        function, bound = source.function_of(called.func if isinstance(called, partial) else called)
         if function is None or source.is_torch(function):
             return False
+        if function.__module__.startswith("distroml."):
+            return function.__qualname__.startswith("FrameworkAdapter.")
         is_own = isinstance(called, MethodType) and hasattr(bound, "state_dict")
         has_state = any(isinstance(one.thing, Tensor) and one.place for one in arguments)
-        is_adapter = function.__module__.endswith("training.adapter")
-        return is_own or has_state or is_adapter or not source.is_library(function)
+        return is_own or has_state or not source.is_library(function)
 
 
 def _bind(

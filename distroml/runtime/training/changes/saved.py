@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.changes import contents
-from distroml.runtime.training.changes.place import Place
+from distroml.runtime.training.changes.place import Place, is_number
 from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.changes.rules import Rule
 from distroml.runtime.training.state.plain_values import Aside, from_plain
@@ -33,7 +33,10 @@ def dump(places: Places, aside: Aside) -> dict[str, Any]:
             if not own.problems and not any(one.data_ptr() in weights for one in tensors):
                 saved[place.path] = {VALUE: plain}
                 aside.tensors |= {name: one.detach() for name, one in own.tensors.items()}
-    return saved
+    for place, first in places.constants:
+        if is_number(place.value) and place.value != first:
+            saved[place.path] = {VALUE: contents.plain_form(place, aside)[0]}
+    return dict(sorted(saved.items()))
 
 
 def load(
@@ -48,6 +51,9 @@ def load(
             place.table.pop(place.name, None)
         else:
             place.table[place.name] = _into(place.value, from_plain(told[VALUE], aside, device))
+    for place, first in places.constants:
+        if is_number(place.value) and place.path in saved:
+            place.table[place.name] = from_plain(saved[place.path].get(VALUE, first))
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from distroml.runtime.training.changes import source
 from distroml.runtime.training.changes.contents import MODULE_OWN, keeps_own_sums
 from distroml.runtime.training.changes.place import Change, Place, is_number, judged
-from distroml.runtime.training.changes.reading import DIST, Findings, read
+from distroml.runtime.training.changes.reading import DIST, Findings, read, sources
 from distroml.runtime.training.changes.rules import Rule
 from distroml.runtime.training.changes.terms import ANYBODY, DATA, Key, Term
 from distroml.runtime.training.state.module_names import plain_names
@@ -68,6 +68,13 @@ class Survey:
         self._findings = [*of_step, *_read_layers([one for _, one in modules.values()])]
         self._findings += [more for one in self._findings for more in self._read_calls(one)]
         self._of_evaluation = read(adapter.evaluate, [state, DIST], is_late=True)
+        for function in (
+            adapter.forward,
+            adapter.loss,
+        ):  # how often it calls them depends on the rank
+            for key in read(function, [Term(thing=model)] * (function == adapter.forward)).early:
+                self._of_evaluation.late.pop(key, None)
+        self._of_set_up = read(adapter.set_up, [DIST])
         self._find_helpers()
 
     def attributes(self) -> Iterator[Place]:
@@ -99,6 +106,12 @@ class Survey:
             for key in places.keys() & meant:
                 places[key] = replace(places[key], changes_in_evaluation=True)
         return sorted(places.values(), key=lambda one: one.path)
+
+    def numbers(self) -> Iterator[Place]:
+        """Those that enter the loss, but for what each process sets up for itself."""
+        for key in _used(self._findings) - self._of_set_up.early.keys():
+            if key[0] in self._owners and is_number(self._place(key).value):
+                yield self._place(key)
 
     def _place(self, key: Key) -> Place:
         path, owner = self._owners[key[0]]
@@ -149,7 +162,7 @@ class Survey:
         return isinstance(owner, nn.Module) and key[1] in parameter_table(owner)
 
     def _is_constant(self, found: Findings, key: Key, changed: Mapping[Key, Any]) -> bool:
-        uses = found.early.get(key, DATA).uses
+        uses = sources(found.early.get(key, DATA).uses) - {key}
         return not any(one in changed or self._is_weight(one) for one in uses)
 
     def _guards(self, by: list[tuple[Findings, Key]]) -> tuple[tuple[Any, str] | None, ...]:
@@ -186,7 +199,9 @@ def _used(findings: list[Findings]) -> set[Key]:
     count = -1
     while count != len(used):
         count = len(used)
-        used |= {source_key for key, new in stored if key in used for source_key in new.uses}
+        used |= {
+            source_key for key, new in stored if key in used for source_key in sources(new.uses)
+        }
         used |= {guard for guard, keys in guarded if not used.isdisjoint(keys)}
     return used
 

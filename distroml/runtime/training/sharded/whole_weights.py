@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.control.console import say
 from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.changes.snapshot import Snapshot
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.rendezvous import CollectiveBroken
-from distroml.runtime.training.pieces.vote import copy_of
+from distroml.runtime.training.pieces.vote import copy_of, put_aside
 from distroml.runtime.training.sharded.transport import Delivery, Shipment
 from distroml.runtime.training.state.train_state import TrainState
 
@@ -88,7 +89,10 @@ class WholeWeights:
             kept.pop(state.step - 1, None)
         if self._undo is not None and state.step not in kept:
             pieces = self._strategy.give(state)
-            kept[state.step] = {piece: copy_of(one) for piece, one in pieces.items()}
+            if self._was_used:
+                kept[state.step] = {piece: copy_of(one) for piece, one in pieces.items()}
+            else:  # the job may never need room for that
+                kept[state.step] = put_aside(pieces)
 
     def fetch(self, used: Tensor) -> bool:
         """Make the parameters whole, if that gives ``used`` its values."""
@@ -168,6 +172,11 @@ class WholeWeights:
             raise DistroMLError(
                 "train_step uses the weights between dist.backward and optimizer.step() on some workers only. Use them on "
                 "all workers there, or after the step."
+            )
+        if not self._was_used and not strategy.keeps_whole_model and strategy.seat.group.rank == 0:
+            say(
+                "train_step uses the weights after dist.backward, so each worker gathers all of them there, and keeps a copy of "
+                "its own parts."
             )
         self._was_used = True
         if strategy.keeps_whole_model:

@@ -83,24 +83,21 @@ class Carried:
         self._waits_since_step: int | None = None
         self.places: Places | None = None
         """What else steps change; None for the runtime's own models, and for jobs of the first arithmetic."""
-        self._things: Callable[[], dict[str, Any]] = dict
+        self.things: Callable[[], Mapping[str, Any]] = dict
+        """Gives the attributes that are carried, by name."""
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy of the adapter, such as that of a loader's process, needs no model."""
-        return vars(self) | {"places": None, "_things": dict}
+        return vars(self) | {"places": None, "things": dict}
 
     def follow(self, state: TrainState) -> TrainState:
         """Find out what steps will change beside the weights of a new ``state``, which is returned."""
         is_builtin = type(self._adapter).__module__.startswith("distroml.")
         is_known = self.places is not None and self.places.model is state.model
         if not (is_builtin or is_known or arithmetic.is_first()):
-            self._things = partial(self.beside, state)
+            self.things = partial(self.beside, state)
             self.places = Places(self._adapter, state.model, optimizers_of(state), self)
         return state
-
-    def things(self) -> dict[str, Any]:
-        """The attributes that are carried, by name."""
-        return self._things()
 
     def remember(self) -> Callable[[], None]:
         """Returns what forgets the attributes that are made from now on, for a step that is done again."""

@@ -74,6 +74,7 @@ def places_in(
         ("self.real += x.mean(0) * len(x)", "sum"),
         ("self.real += x.mean(-1).sum()", "sum"),
         ("self.real += x.T @ x", "sum"),
+        ("def count(rows):\n    self.whole += len(rows)\ncheckpoint(count, x)", "sum"),
         ("for e in range(4):\n    self.real[e] += (ids == e).sum()", "sum"),
         ("for one in ids.tolist():\n    self.whole[one] += 1", "sum"),
         ("self.real += x.sum(-1).mean()", "mean"),
@@ -106,6 +107,10 @@ def places_in(
         ("if self.nothing is None:\n    self.nothing = torch.arange(len(x))", "local"),
         ("if self.nothing is None:\n    self.nothing = x.std()", "unknown"),
         ("if self.nothing is None:\n    self.nothing = torch.randn(4)", "unknown"),
+        (
+            "if self.nothing is None:\n    made = F.pad(ids, (0, 1))\n    self.nothing = made",
+            "local",
+        ),
         ("self.auxiliary = x.mean()", "local"),
     ],
 )

@@ -199,3 +199,17 @@ def test_workers_that_count_by_themselves_lose_no_sample(strategy: str, knob: st
     tensors = train(kinds.WithCounts, 2, steps=STEPS, before=begun, **fields).state.tensors
     assert tensors["model.1.rows"] == tensors["model.1.load"].sum() == STEPS * len(kinds.points())
     assert tensors["model.1.calls"] == STEPS
+
+
+def test_a_number_that_changes_where_no_code_shows_it_is_saved() -> None:
+    class Hidden(kinds.Base):
+        weight = 1.0
+
+        def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+            state.optimizer.zero_grad()
+            dist.backward(self.weight * self.loss(state.module(batch[0]), batch))
+            state.optimizer.step()
+            vars(self).update(weight=self.weight / 2)
+
+    begun = train(Hidden, 2, steps=2)
+    assert_as_plain(Hidden, train(Hidden, 2, steps=STEPS, before=begun).state.tensors)
