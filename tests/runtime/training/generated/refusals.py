@@ -114,6 +114,11 @@ REFUSALS = (
         _under(*MESHED, has=lambda job: "tally_in_dict" in job.layers),
     ),
     Refusal(
+        "a spectral norm on the meta device",
+        "The initialization of 'blocks.*parametrizations.weight' needs the values of another",
+        lambda job: job.meta and "spectral_norm" in job.layers,
+    ),
+    Refusal(
         "a sum that is reset, without waiting for the others",
         "A step adds to 'blocks.*load' and changes it after dist.backward",
         _under(SERVER, has=lambda job: "expert_load" in job.layers),
