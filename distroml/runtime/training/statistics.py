@@ -57,6 +57,8 @@ class RunningStatistics:
         found = shared_of(modules, self._places)
         self._shared = sorted(found, key=lambda one: -one.first.element_size())
         self._anew = [one for one in self._shared if not one.rule.goes_on]
+        unfit = (one for one in self._shared if one.rule in (Rule.UNKNOWN, Rule.UNFIT))
+        self._unmerged = [one for one in unfit if one.place.changes_early]
         self._extra = [one for one in modules.values() if _has_extra_state(one)]
         self.size_bytes = sum(one.nbytes for one in self._shared)
         """Packed size of one shard's statistics."""
@@ -108,7 +110,13 @@ class RunningStatistics:
         self._samples = samples
         if not adding:
             self._parts = []
-        elif self._anew:
+            return
+        for one in self._unmerged:
+            self._tell(
+                one,
+                f"'{one.path}' is updated for each part of a batch, so it may depend on hyperparameters.accumulate.",
+            )
+        if self._anew:
             self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
             for one in self._anew:
                 one.put(self._start_of(one))
@@ -160,13 +168,17 @@ class RunningStatistics:
             at += one.nbytes
 
     def _tell_if_changed(self, one: Shared, now: Tensor, before: Tensor) -> None:
-        is_new = one.path not in self._told and one.place.is_buffer
-        if is_new and not is_torch(type(one.place.owner)) and not now.equal(before):
-            self._told.add(one.path)
-            say(
+        if one.place.is_buffer and not is_torch(type(one.place.owner)) and not now.equal(before):
+            self._tell(
+                one,
                 f"All workers have changed the buffer '{one.path}' alike, so that counts once. If it counts samples or tokens, "
-                f'say so in the adapter: state_rules = {{"{one.path}": "sum"}}.'
+                f'say so in the adapter: state_rules = {{"{one.path}": "sum"}}.',
             )
+
+    def _tell(self, one: Shared, text: str) -> None:
+        if one.path not in self._told:
+            self._told.add(one.path)
+            say(text)
 
     def _of_parts(self) -> dict[str, Tensor]:
         shares = _shares([count for _, count in self._parts])

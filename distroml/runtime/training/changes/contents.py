@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container, Iterable
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 from torch import Tensor, nn
 
-from distroml.runtime.training.changes.place import Place
+from distroml.runtime.training.changes.place import Place, is_number
 from distroml.runtime.training.changes.source import table_of
 from distroml.runtime.training.state.plain_values import Aside, to_plain
+from distroml.runtime.training.state.tensor_bytes import oddity, tensor_view
 
 SCALARS = (int, float, bool, str, type(None), np.generic)
 COLLECTIONS = (list, tuple, dict, set, deque)
 MAX_NESTING = 4
+MAX_MARKED_BYTES = 1024 * 1024
 MODULE_OWN = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
@@ -31,6 +34,14 @@ def is_data(value: object, depth: int = MAX_NESTING) -> bool:
     if isinstance(value, COLLECTIONS):
         return depth > 0 and all(is_data(one, depth - 1) for one in members(value))
     return isinstance(value, (*SCALARS, np.ndarray))
+
+
+def mark_of(value: Any) -> str:
+    """Differs once a number or a small tensor has changed; empty for anything else."""
+    if type(value) is Tensor and not (oddity(value) or value.is_meta or value.requires_grad):
+        is_small = 0 < value.nbytes <= MAX_MARKED_BYTES
+        return repr(crc32(tensor_view(value.clone()))) if is_small else ""
+    return repr(value) if is_number(value) else ""
 
 
 def has_state_dict(thing: object) -> bool:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.changes.contents import keeps_own_sums
+from distroml.runtime.training.changes.contents import keeps_own_sums, mark_of
 from distroml.runtime.training.changes.place import Place, declared
 from distroml.runtime.training.changes.rules import DECLARED, Rule
 from distroml.runtime.training.changes.survey import Survey
@@ -58,10 +58,11 @@ class Places:
         """Whether code after ``dist.backward`` names the model."""
         for pattern, word in adapter.state_rules.items():
             self._declare(pattern, word, survey)
+        marks = ((one, mark_of(one.value)) for one in survey.in_the_loss())
         self.constants = [
-            (one, one.value) for one in survey.numbers() if not self.get(one.owner, one.name)
+            (one, mark) for one, mark in marks if mark and not self.get(one.owner, one.name)
         ]
-        """Numbers that no code is known to change, with their first values. They are saved if some does."""
+        """Numbers and tensors that no code is known to change, with marks of their first values. They are saved if some does."""
 
     @property
     def has_copies(self) -> bool:

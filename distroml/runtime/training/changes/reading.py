@@ -9,6 +9,7 @@ import ast
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from inspect import signature
 from itertools import chain, repeat
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -146,6 +147,7 @@ class _Reader:
             return None
         self._calls_left -= 1
         given = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
+        named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
         outer = self._names, self._returned
         self._names, self._returned = closure | _bind(definition.args, given, named, rest), []
         self._stack.append(function)
@@ -485,7 +487,17 @@ def _bind(
     names = dict.fromkeys([*positional, *(one.arg for one in others if one)], rest)
     if rest is not DATA and "**" not in named:
         names |= dict.fromkeys(positional[len(positional) - len(parameters.defaults) :], Term())
-    return names | dict(zip(positional, given, strict=False)) | named
+    return names | named | dict(zip(positional, given, strict=False))
+
+
+def _objects_by_default(function: FunctionType) -> dict[str, Term]:
+    """As in ``lambda *_, layer=layer: ...``, which is how hooks are made in a loop."""
+    defaults = ((one.name, one.default) for one in signature(function).parameters.values())
+    return {
+        name: Term(thing=one)
+        for name, one in defaults
+        if isinstance(one, nn.Module) or not source.is_library(type(one))
+    }
 
 
 def _element(whole: Term, index: Term | None) -> Term:

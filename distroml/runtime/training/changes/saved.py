@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.changes import contents
-from distroml.runtime.training.changes.place import Place, is_number
+from distroml.runtime.training.changes.place import Place
 from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.changes.rules import Rule
 from distroml.runtime.training.state.plain_values import Aside, from_plain
@@ -22,6 +22,11 @@ def dump(places: Places, aside: Aside) -> dict[str, Any]:
     """Their values by path. Caches are left out, and so is what each process sets up for itself."""
     saved: dict[str, Any] = {}
     candidates = [one for one in places.all.values() if _is_state(one)]
+    candidates += [
+        one
+        for one, mark in places.constants
+        if contents.mark_of(one.value) != mark and _is_state(one)
+    ]
     carried = places.carried_ids() if candidates else set()
     weights = {one.data_ptr() for one in places.model.parameters()} if candidates else set()
     for place in candidates:
@@ -33,9 +38,6 @@ def dump(places: Places, aside: Aside) -> dict[str, Any]:
             if not own.problems and not any(one.data_ptr() in weights for one in tensors):
                 saved[place.path] = {VALUE: plain}
                 aside.tensors |= {name: one.detach() for name, one in own.tensors.items()}
-    for place, first in places.constants:
-        if is_number(place.value) and place.value != first:
-            saved[place.path] = {VALUE: contents.plain_form(place, aside)[0]}
     return dict(sorted(saved.items()))
 
 
@@ -43,7 +45,7 @@ def load(
     places: Places, saved: Mapping[str, Any], aside: dict[str, Tensor], device: torch.device | None
 ) -> None:
     """Undo ``dump``. What this job's code does not change is passed over."""
-    for place in places.all.values():
+    for place in (*places.all.values(), *(one for one, _ in places.constants)):
         told = saved.get(place.path)
         if told is None or not _is_state(place) or not contents.is_data(place.value):
             continue
@@ -51,9 +53,6 @@ def load(
             place.table.pop(place.name, None)
         else:
             place.table[place.name] = _into(place.value, from_plain(told[VALUE], aside, device))
-    for place, first in places.constants:
-        if is_number(place.value) and place.path in saved:
-            place.table[place.name] = from_plain(saved[place.path].get(VALUE, first))
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:

@@ -102,15 +102,15 @@ class Survey:
             places[key] = judged(place, known)
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
-            meant = {one for key in found.late for one in self._meant_by(key, found)}
-            for key in places.keys() & meant:
+            on_purpose = {one for key in found.late for one in self._meant_by(key, found)}
+            for key in places.keys() & on_purpose:
                 places[key] = replace(places[key], changes_in_evaluation=True)
         return sorted(places.values(), key=lambda one: one.path)
 
-    def numbers(self) -> Iterator[Place]:
-        """Those that enter the loss, but for what each process sets up for itself."""
+    def in_the_loss(self) -> Iterator[Place]:
+        """The attributes that enter the loss, but for what each process sets up for itself."""
         for key in _used(self._findings) - self._of_set_up.early.keys():
-            if key[0] in self._owners and is_number(self._place(key).value):
+            if key[0] in self._owners and not self._place(key).is_buffer:
                 yield self._place(key)
 
     def _place(self, key: Key) -> Place:

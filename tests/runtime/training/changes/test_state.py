@@ -201,9 +201,11 @@ def test_workers_that_count_by_themselves_lose_no_sample(strategy: str, knob: st
     assert tensors["model.1.calls"] == STEPS
 
 
-def test_a_number_that_changes_where_no_code_shows_it_is_saved() -> None:
+@pytest.mark.parametrize("first", [1.0, torch.ones(())])
+def test_what_changes_where_no_code_shows_it_is_saved(first: Any) -> None:
     class Hidden(kinds.Base):
-        weight = 1.0
+        def __init__(self) -> None:
+            self.weight = first * 1
 
         def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
             state.optimizer.zero_grad()
@@ -213,3 +215,21 @@ def test_a_number_that_changes_where_no_code_shows_it_is_saved() -> None:
 
     begun = train(Hidden, 2, steps=2)
     assert_as_plain(Hidden, train(Hidden, 2, steps=STEPS, before=begun).state.tensors)
+
+
+def test_a_hook_of_the_optimizer_is_read_with_the_layer_that_it_was_made_for() -> None:
+    class Hooked(kinds.Base):
+        def build_optimizer(self, spec: Any, model: Any) -> Any:
+            optimizer = super().build_optimizer(spec, model)
+            model[2].offset = torch.zeros(8)
+            optimizer.register_step_post_hook(lambda *_, one=model[2]: one.offset.add_(1))
+            return optimizer
+
+    assert train(Hooked, 2, steps=2).state.tensors["values/attributes/2.offset"].eq(2).all()
+
+
+def test_a_single_worker_is_told_what_depends_on_its_parts(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    train(kinds.with_layer(Queue), 1, steps=2, hyperparameters={"accumulate": 2})
+    assert capfd.readouterr().out.count("'1.at' is updated for each part of a batch") == 1
