@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from distroml.runtime.training import arithmetic, torch_compat
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.gradients.reduction import Line
@@ -55,7 +56,11 @@ class Zero(ShardedStrategy):
         also, _ = self.adapter.trained_beside(state)
         trained = (one for one in state.model.parameters() if one.requires_grad)
         is_all_sharded = not also and all(one in self.pieces.names for one in trained)
-        return self.has_own_step or bool(_sparse(state.model)) or not is_all_sharded
+        # One hook is the runtime's.
+        hooked = filter(torch_compat.runs_hooks, optimizers_of(state).values())
+        has_hooks = any(len(torch_compat.step_pre_hooks(one)) > 1 for one in hooked)
+        has_own_code = self.has_own_step or (has_hooks and not arithmetic.is_first())
+        return has_own_code or bool(_sparse(state.model)) or not is_all_sharded
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         return cut_of(state, self.spec.resources.workers, whole)

@@ -90,6 +90,7 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
             "tensor",
             "UnitRows.*applies norm to '2.weight'.*distroml_updates_by = 'element'",
         ),
+        (own.Averaging, "tensor", "Averaging.*its step fails on slices such as that of '2.weight'"),
         (optim.Adafactor, "tensor", "Adafactor needs whole parameters, and '2.weight' is cut"),
         (
             own.late(own.Clipping),
@@ -140,6 +141,19 @@ def test_a_declaration_holds_for_the_step_that_it_was_made_for() -> None:
         DistroMLError, match=r"Overriding is 'rows'\. Make it one of 'element', 'row'"
     ):
         updates_by(made[2])
+
+
+def test_under_zero_a_hook_before_the_step_gets_whole_gradients() -> None:
+    def make(parameters: list[Tensor]) -> Any:
+        def clip(*_: object) -> None:
+            nn.utils.clip_grad_norm_(parameters, 0.1)
+
+        optimizer = optim.SGD(parameters, lr=0.1)
+        optimizer.register_step_pre_hook(clip)
+        return optimizer
+
+    kind = job_with(make)
+    check_as_plain(kind, train(kind, 2, steps=2, distributed=STRATEGIES["zero"]))
 
 
 def test_a_hook_on_a_parameter_server_never_sees_stale_weights() -> None:
