@@ -45,6 +45,7 @@ class MeshStrategy(ShardedStrategy):
     """One piece for each pipeline, shard and tensor coordinate."""
 
     torch_parts = (*ShardedStrategy.torch_parts, Part.MESH)
+    sums_after_passes = True
     _split: SplitModel
     _local: LocalStages
     _gradients: GradientSums
