@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -15,6 +16,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
+
+from distroml.runtime.training.fused_momentum import add_late_momenta
 
 _in_thread = threading.local()
 """Its ``watch`` is the one that sees this thread's optimizers; for ``is_within`` see ``as_one_step``."""
@@ -79,7 +82,7 @@ class OptimizerWatch:
     def _compute(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
         with torch.enable_grad():
             loss = closure()
-        self._clip(optimizer)
+        self._prepare(optimizer)
         return loss
 
     def _note(self, optimizer: Optimizer) -> None:
@@ -87,9 +90,11 @@ class OptimizerWatch:
         if all(parameter.grad is None for parameter in parameters_of(optimizer)):
             self.idle.append(optimizer)
         else:
-            self._clip(optimizer)
+            self._prepare(optimizer)
 
-    def _clip(self, optimizer: Optimizer) -> None:
+    def _prepare(self, optimizer: Optimizer) -> None:
+        if type(getattr(optimizer, "state", None)) is defaultdict:  # else it is sharded
+            add_late_momenta(optimizer)
         if self._clip_norm is not None:
             # A GradScaler leaves it to some optimizers to undo its scale.
             scale = getattr(optimizer, "grad_scale", None)

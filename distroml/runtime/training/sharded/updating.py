@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from distroml.runtime.training import arithmetic, torch_compat
+from distroml.runtime.training.fused_momentum import add_late_momenta
 from distroml.runtime.training.optimizer_watch import as_one_step, parameters_of
 from distroml.runtime.training.sharded.cutting import Part
 from distroml.runtime.training.sharded.guards import ShardedGradient, ShardedSlots, state_is_sharded
@@ -254,6 +255,7 @@ class ShardedOptimizer:
         else:
             for group in optimizer.param_groups:
                 self._step.callback(group.update, self._put_parts_into(group))
+            add_late_momenta(optimizer)
         self._depth = 1
         return (args, kwargs) if closure else None
 

@@ -143,6 +143,20 @@ def test_a_declaration_holds_for_the_step_that_it_was_made_for() -> None:
         updates_by(made[2])
 
 
+@pytest.mark.parametrize("distributed", [{}, STRATEGIES["zero"], STRATEGIES["servers"]])
+def test_fused_sgd_takes_a_layer_that_is_unfrozen_later(distributed: dict[str, Any]) -> None:
+    def train_step(self: Any, state: Any, batch: Any, dist: Any) -> Any:
+        state.model[0].requires_grad_(dist.step >= 2)
+        return own.Job.train_step(self, state, batch, dist)
+
+    def trained(**options: Any) -> dict[str, Tensor]:
+        make = partial(optim.SGD, lr=0.1, momentum=0.5, **options)
+        kind = job_with(make, train_step=train_step)
+        return train(kind, 2, steps=STEPS, distributed=distributed).state.tensors
+
+    torch.testing.assert_close(trained(fused=True), trained())
+
+
 def test_under_zero_a_hook_before_the_step_gets_whole_gradients() -> None:
     def make(parameters: list[Tensor]) -> Any:
         def clip(*_: object) -> None:
