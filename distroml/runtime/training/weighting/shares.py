@@ -6,6 +6,7 @@ term of the loss is divided by something proportional to ``count``.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -90,8 +91,11 @@ def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
         return by_samples(samples)
     if any(term.kind is Kind.UNKNOWN for term in terms):
         # What such a term divides by cannot be seen, but padding in the batch can.
-        unknown = Term(Kind.UNKNOWN, sum(_ignored_in(batch)) or 1.0, is_of_samples=False)
-        terms = [unknown if term.kind is Kind.UNKNOWN else term for term in terms]
+        ignored = sum(_ignored_in(batch)) or 1
+        terms = [
+            one._replace(counted=one.counted * ignored) if one.kind is Kind.UNKNOWN else one
+            for one in terms
+        ]
     main = _main_term(terms)
     counted, factor = (float(samples), 1.0) if main is None else (main.counted, main.factor)
     is_safe = math.isfinite(value) or all(term.kind is Kind.TARGETS for term in terms)
@@ -139,6 +143,9 @@ def _ignored_in(batch: Any) -> Iterator[int]:
     elif isinstance(batch, Mapping | list | tuple):
         for part in batch.values() if isinstance(batch, Mapping) else batch:
             yield from _ignored_in(part)
+    elif dataclasses.is_dataclass(batch):
+        for field in dataclasses.fields(batch):
+            yield from _ignored_in(getattr(batch, field.name))
 
 
 # --- several parts -------------------------------------------------------------------------------------------------

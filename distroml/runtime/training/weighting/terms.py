@@ -100,21 +100,32 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
 
 
 def _term(node: Node, scaling: _Scaling) -> Term:
-    name, is_of_samples = _name(node), _is_loss(node) or not _follows_reduction(node)
+    earlier = None if _is_loss(node) else _earlier_reduction(node)
+    if earlier is None or not (_is_sum(node) or _name(node) == "Mean"):
+        return _single_term(node, scaling)
+    if _name(earlier) == "Mean" and _inputs(node) == [earlier]:  # as in x[mask].mean(0).sum()
+        return _term(earlier, scaling)
+    term = _single_term(node, scaling)
+    elements = _elements(earlier) if _name(earlier) == "Mean" else None
+    return term._replace(counted=term.counted * (elements or 1), is_of_samples=False)
+
+
+def _single_term(node: Node, scaling: _Scaling) -> Term:
+    name = _name(node)
     if name == "Sum" and _name(before := _inputs(node)[0]) == "Div":
         operand = _scalar_operand(before)  # as in (x / count).sum()
         scaling = scaling if operand is None else scaling.by("Div", abs(operand))
     factor, divisor = scaling
     if _is_sum(node):
         if divisor is not None:
-            return Term(Kind.DIVIDED, divisor, is_of_samples, factor)
-        return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor, is_of_samples)
+            return Term(Kind.DIVIDED, divisor, factor=factor)
+        return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor)
     more = 1.0 if divisor is None else divisor  # as in x.mean() / mask.mean()
     if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
         return Term(Kind.TARGETS, float(targets) * more, factor=factor)
     if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
-        return Term(Kind.MEAN, count * more, is_of_samples, factor)
-    return Term(Kind.UNKNOWN, is_of_samples=False)
+        return Term(Kind.MEAN, count * more, factor=factor)
+    return Term(Kind.UNKNOWN, more, is_of_samples=False)
 
 
 def _name(node: Node) -> str:
@@ -177,16 +188,16 @@ def _is_sum(node: Node) -> bool:
     return _name(node) in ("Sum", "Nansum", "Dot")
 
 
-def _follows_reduction(node: Node) -> bool:
-    """Whether what ``node`` reduces was itself reduced along its first dimension, which may be that of the samples."""
+def _earlier_reduction(node: Node) -> Node | None:
+    """A mean or sum shortly before ``node`` along the first dimension, which may be that of the samples."""
     level = _inputs(node)
     for _ in range(MAX_DEPTH):
         for one in level:
             if _name(one) in ("Mean", "Sum") and 0 in (saved_by(one, "dim") or (0,)):
-                return True
+                return one
         # What goes into a loss of torch's is the model's output.
         level = [before for one in level if "Loss" not in _name(one) for before in _inputs(one)]
-    return False
+    return None
 
 
 def _is_penalty(node: Node) -> bool:

@@ -64,6 +64,7 @@ ONE_MEAN = {
     "mean by mean": lambda x, y: each(x, y).mean() / (y >= 0).float().mean(),
     "nanmean": lambda x, y: each(x, y).masked_fill(y < 0, torch.nan).nanmean(),
     "divided first": lambda x, y: (each(x, y) / (y >= 0).sum()).sum(),
+    "chosen, in two steps": lambda x, y: x[y >= 0].square().mean(0).sum(),
     "chosen": lambda x, y: errors(x, y)[y >= 0].mean(),
     "chosen for torch's loss": lambda x, y: functional.mse_loss(x[y >= 0][:, 0], y[y >= 0].float()),
     "NaN made zero": lambda x, y: entropy(x, y).nan_to_num(),
@@ -82,6 +83,8 @@ UNCLEAR = {
     "masked and not": lambda x, y: x.square().mean() + each(x, y).sum() / (y >= 0).sum(),
     "weighted by hand": lambda x, y: entropy(x, y) * ((y >= 0).sum() / y.numel()),
     "sum times a reciprocal": lambda x, y: each(x, y).sum() * (1 / max(1, int((y >= 0).sum()))),
+    "chosen, then weighted": lambda x, y: (x[y >= 0].square().mean(0) * CLASSES).sum(),
+    "einsum": lambda x, y: torch.einsum("ij,ij", errors(x, y), (y >= 0).float()) / (y >= 0).sum(),
     "opaque": lambda x, y: Opaque.apply(entropy(x, y)),
     "recomputed": lambda x, y: checkpoint(entropy, x, y, use_reentrant=False),
 }
