@@ -298,7 +298,7 @@ class ShardedStrategy(Strategy, ABC):
             parameter = self.pieces.parameters[name]
             parameter.grad = ShardedGradient.of(
                 parameter,
-                f"train_step uses the gradient of '{name}', or adds to it in another backward pass, but each worker has only a "
+                f"train_step or a hook of the optimizer uses the gradient of '{name}', or adds to it in another backward pass, but each worker has only a "
                 "part of it. Clip with dist.clip(norm), scale with precision: fp16, and add up with "
                 f"hyperparameters.accumulate. {self.for_whole_gradients}",
             )
