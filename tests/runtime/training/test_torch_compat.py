@@ -45,6 +45,19 @@ NOT_OF_TORCH = {
     },
     "runtime/training/mesh/dry_run.py": {"_like"},
     "runtime/training/mesh/sliced.py": {"tensors[0]._each"},
+    "runtime/training/state/first_weights.py": {
+        *[
+            "_adapter",
+            "_copies",
+            "_count",
+            "_given",
+            "_given_as",
+            "_has_tried",
+            "_initializer",
+            "_relations",
+            "_zeroed",
+        ]
+    },
     "runtime/training/state/library_init.py": {"owner._init_weights"},
     "runtime/training/state/pretrained/hugging_face.py": {
         "_weight_conversions",
