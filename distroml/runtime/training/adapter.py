@@ -144,7 +144,7 @@ class FrameworkAdapter:
     def init_module(self, name: str, module: nn.Module) -> None:
         """Give first values to a module that was built on the meta device; by default by its ``reset_parameters``.
 
-        What constructors did to such tensors is lost. One module at a time has memory; this is called for it, and then
+        What constructors drew at random is lost. One module at a time has memory; this is called for it, and then
         for each module around it.
         """
         meta_init.reset(module)

@@ -18,7 +18,7 @@ from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.group.device import moved
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.weighting.shares import IGNORED, share_of
+from distroml.runtime.training.weighting.shares import IGNORED, declared_by, share_of
 
 if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
@@ -62,7 +62,7 @@ def _loss_of(
     """A chunk's loss, and what that is a mean over."""
     if arithmetic.is_first():
         return adapter.loss(outputs, batch), samples
-    count = adapter.loss_count(batch)
+    count = declared_by(adapter, batch)
     is_traced = count is None and type(outputs) is Tensor and outputs.is_floating_point()
     with torch.set_grad_enabled(is_traced):
         if is_traced:  # the loss gets a graph to read the count from, without a copy of the outputs

@@ -17,6 +17,7 @@ from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step_notes import StepTotals
+from distroml.runtime.training.weighting.shares import declared_by
 
 
 def take_step(
@@ -52,7 +53,7 @@ def take_step(
             parts = parts_in(shard, adapter, dist)
             for number, (part, samples) in enumerate(parts):
                 dist.begin_part(state, place, samples, number, len(parts))
-                dist.describe_part(part, adapter.loss_count(part))
+                dist.describe_part(part, declared_by(adapter, part))
                 seed_part(adapter.spec.seed, dist.step, dist.shard, number)
                 try:
                     with (

@@ -37,7 +37,7 @@ NOT_FOR_USERS = {
     "Dataset": "chunk_ids first_ids members transforms",
     "DistroMLError": "title",
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
-    "is_concluded is_halfway least_samples roll_back shards waited_s",
+    "is_concluded is_halfway least_samples roll_back shards waited_s count_units counted describe_part rounds_alike",
     "FrameworkAdapter": "keep_first_values trained_beside",
     "Exchanges": "before_exchange",
     "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer",
@@ -46,7 +46,7 @@ NOT_FOR_USERS = {
     "generation leave on_abort open store waiting patience_s timeout_s "
     "bytes_sent count_parts count_ring count_sent device_group duplex is_closed sent_to traffic wait_for_slowest",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",
-    "WorkerPlan": "blob_dir control_path datasets environments_dir join run_dir secrets secrets_dir stores",
+    "WorkerPlan": "arithmetic blob_dir control_path datasets environments_dir join run_dir secrets secrets_dir stores",
 }
 """Public members by class that only the runtime uses, or that only people read."""
 

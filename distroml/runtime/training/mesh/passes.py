@@ -37,7 +37,7 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import parts_in, seed_part
 from distroml.runtime.training.step_checks import check_loss
 from distroml.runtime.training.step_start import StepStart
-from distroml.runtime.training.weighting.shares import Share, share_of
+from distroml.runtime.training.weighting.shares import Share, declared_by, share_of
 from distroml.runtime.training.weighting.units import Unit, first_unit
 
 
@@ -286,7 +286,7 @@ class Passes:
         if not one.is_called:
             raise calls.needs_one_pass("does not call the model itself")
         check_loss(loss)
-        declared = self._adapter.loss_count(batch) if count is None else count
+        declared = declared_by(self._adapter, batch) if count is None else count
         report.share = share = share_of(loss, declared, one.samples, batch)
         report.loss, report.metrics = float(unscaled(loss)), as_metrics(metrics, "dist.backward")
         if not arithmetic.is_first():

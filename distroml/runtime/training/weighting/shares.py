@@ -69,6 +69,11 @@ def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
     return _read(loss, value, samples, batch) if count is None else _declared(count, value, samples)
 
 
+def declared_by(adapter: Any, batch: Any) -> object:
+    """What its ``loss_count`` says. Adapters that are older than that method may have a counter of this name."""
+    return adapter.loss_count(batch) if callable(adapter.loss_count) else None
+
+
 def by_samples(samples: int) -> Share:
     return Share(samples, float(samples), is_void=samples == 0)
 

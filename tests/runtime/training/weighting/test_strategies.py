@@ -67,6 +67,8 @@ class Unclear(Padded):
 
 class Full(Padded):
     lengths = (6,) * 12
+    loss_count = 0
+    """A counter of the user's own, which declares nothing."""
 
 
 def plain(kind, clip_norm=None):
