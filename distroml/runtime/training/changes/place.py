@@ -76,8 +76,12 @@ def is_number(value: object) -> bool:
     return type(value) in (int, float, bool)
 
 
-def judged(place: Place, changes: Sequence[Change]) -> Place:
-    """``place`` with the rule that follows from ``changes``."""
+def judged(place: Place, changes: Sequence[Change], *, exchanges: bool) -> Place:
+    """``place`` with the rule that follows from ``changes``.
+
+    Args:
+        exchanges: the adapter exchanges values itself, so it may add up the workers' figures for the log.
+    """
     early = [one for one in changes if one.key in one.found.early]
     late = [found.late[key] for found, key, _ in changes if key in found.late]
     found_rules = {_rule_of(place, one) for one in early}
@@ -108,7 +112,7 @@ def judged(place: Place, changes: Sequence[Change]) -> Place:
         fits = (place.holds_number and bool(early)) or (is_tensor and keeps_old)
         return replace(place, is_shared=fits and (place.in_forward or not place.guards))
     fits = place.holds_number or (is_tensor and (keeps_old or not rule.goes_on))
-    is_wanted = place.is_used or (place.in_forward and not rule.goes_on)
+    is_wanted = place.is_used or ((place.in_forward or not exchanges) and not rule.goes_on)
     if fits and is_wanted and not any(one.needs for one in late):
         return replace(place, is_shared=True)
     problem = "" if place.problem == READ_TOO_EARLY else place.problem

@@ -78,6 +78,8 @@ class Findings:
     late_objects: list[object] = field(default_factory=list)
     """The modules that the code after ``dist.backward`` names."""
     calls: list[Call] = field(default_factory=list)
+    exchanges: bool = False
+    """Whether it exchanges anything beside gradients with other ranks."""
     layer: nn.Module | None = None
     """The layer in whose call the function runs."""
 
@@ -338,6 +340,7 @@ class _Reader:
 
     def _attribute(self, owner: Term, name: str) -> Term:
         if owner.thing is DIST.thing:
+            self.found.exchanges |= name == "group"
             return _OF_DIST.get(name, Term())
         thing = (
             UNKNOWN if isinstance(owner.thing, Tensor) else source.attribute_of(owner.thing, name)
@@ -449,6 +452,7 @@ class _Reader:
 
     def _exchange(self, name: str, node: ast.Call, arguments: list[Term]) -> Term:
         """A method of ``dist``. What they give is the same on all ranks."""
+        self.found.exchanges |= name not in ("backward", "clip", "barrier")
         if name == "backward":
             self.found.used |= self._under_conditions(terms.opaque(arguments[:1])).uses.keys()
             self.found.early |= self.stored

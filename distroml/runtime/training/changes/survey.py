@@ -91,6 +91,7 @@ class Survey:
                 for meant in self._meant_by(key, found):
                     changes[meant].append((found, key))
         used = _used(self._findings)
+        exchanges = any(one.exchanges for one in (*self._findings, self._of_evaluation))
         # Of a class that changes nothing only one layer was read.
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
@@ -99,7 +100,7 @@ class Survey:
             is_used = (kind, key[1]) in kinds or source.is_torch(kind)
             place = replace(place, is_used=is_used, guards=self._guards(by))
             known = [Change(*one, self._is_constant(*one, changes)) for one in by]
-            places[key] = judged(place, known)
+            places[key] = judged(place, known, exchanges=exchanges)
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
             on_purpose = {one for key in found.late for one in self._meant_by(key, found)}

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.mesh.buffers import Constants
 from distroml.runtime.training.mesh.elsewhere import elsewhere, with_classes
 from distroml.runtime.training.mesh.messages import Mailbox
@@ -78,7 +79,7 @@ class LocalStages:
                 slices.setdefault(weight.parameter, {})[weight.tensor_slice] = leaf
         line, axis = self.group.on(self._pieces.device), self.split.tensor_axis
         with with_classes(usable), axis.computing(line, team.ranks_of(stage), slices):
-            versions = {weight: version_of(leaf) for weight, leaf in leaves.items()}
+            versions = {weight: _version(leaf) for weight, leaf in leaves.items()}
             try:
                 yield leaves
             except RuntimeError:
@@ -87,7 +88,7 @@ class LocalStages:
             finally:
                 for weight, leaf in leaves.items():
                     leaf.grad = None
-                    if version_of(leaf) != versions[weight]:
+                    if _version(leaf) != versions[weight]:
                         raise _changed_early(weight.name)
 
     def forward(self, stage: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -142,6 +143,11 @@ class LocalStages:
     def _nearest(self, holders: tuple[int, ...], rank: int) -> int:
         nodes = self._layout.nodes
         return min(holders, key=lambda one: (nodes[one] != nodes[rank], abs(one - rank)))
+
+
+def _version(leaf: Tensor) -> tuple[int, int]:
+    """An assignment to ``data`` shows only in the address."""
+    return version_of(leaf), 0 if arithmetic.is_first() else leaf.data_ptr()
 
 
 def _changed_early(name: str) -> DistroMLError:

@@ -146,7 +146,8 @@ class ParameterServer(DecoupledStrategy):
 def _refuse_resets(state: TrainState, workers: int) -> None:
     places = places_of(state.model)
     for place in places.all.values() if places and workers > 1 else ():
-        if place.is_shared and place.changes_late and place.rule in (Rule.SUM, Rule.TOTAL):
+        matters = place.is_shared and place.is_used
+        if matters and place.changes_late and place.rule in (Rule.SUM, Rule.TOTAL):
             raise refusal(
                 f"A step adds to '{place.path}' and changes it after dist.backward, when it has only this worker's share."
             )

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import torch
@@ -233,3 +234,42 @@ def test_a_single_worker_is_told_what_depends_on_its_parts(
 ) -> None:
     train(kinds.with_layer(Queue), 1, steps=2, hyperparameters={"accumulate": 2})
     assert capfd.readouterr().out.count("'1.at' is updated for each part of a batch") == 1
+
+
+class Tallies(kinds.Base):
+    samples = 0
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        self.samples += len(batch[0])
+        return super().train_step(state, batch, dist)
+
+
+class AddsUpItself(Tallies):
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        return {"samples": sum(row[0] for row in dist.all_gather([self.samples]))}
+
+
+@pytest.mark.parametrize(
+    ("kind", "strategy", "samples"),
+    [
+        (Tallies, "data_parallel", 48),
+        (Tallies, "pipeline", 48),
+        (AddsUpItself, "data_parallel", 24),
+    ],
+)
+def test_a_figure_for_the_log_adds_up_unless_the_adapter_does_that(
+    kind: Any, strategy: str, samples: int
+) -> None:
+    trained = train(kind, 2, steps=2, distributed={"strategy": strategy})
+    assert {cast(Any, one.adapter).samples for one in trained.ranks} == {samples}
+
+
+def test_a_stage_that_gives_a_parameter_other_data_is_refused() -> None:
+    class Momentum(nn.Linear):
+        def forward(self, inputs: Tensor) -> Tensor:
+            self.bias.data = 0.7 * self.bias.data
+            return super().forward(inputs)
+
+    kind = kinds.with_layer(partial(Momentum, 8, 8))
+    with pytest.raises(DistroMLError, match=r"'1\.bias' was changed before dist\.backward"):
+        train(kind, 2, ranks=1, steps=1, distributed={"strategy": "pipeline"})
