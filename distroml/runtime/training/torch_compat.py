@@ -252,6 +252,7 @@ TENSOR_HOOKS: Final = (
 )
 """A tensor's tables of hooks. Assigning one registers it with autograd."""
 backward_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[0])
+accumulation_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSOR_HOOKS[1])
 lazy_clone: Callable[[Tensor], Tensor] = _object(Part.TRAINING, "torch:_lazy_clone")
 """A copy that shares the memory until one of the two is written to."""
 is_lazy_copy: Callable[[Tensor], bool] = _object(Part.TRAINING, "torch._C:_is_cow_tensor")

@@ -8,7 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from distroml.runtime.training.torch_compat import backward_to_inputs, backward_to_weights
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.torch_compat import (
+    accumulation_hooks,
+    backward_to_inputs,
+    backward_to_weights,
+)
 
 
 class Backward:
@@ -32,9 +37,11 @@ class Backward:
         roots, gradients = [root.clone() for root in self._roots], list(self._roots.values())
         groups = backward_to_inputs(roots, gradients, inputs, weights)
         # Torch's second half would miss weights on the way to an output that no input leads to, and can count those
-        # twice that are used in several places. Then ours begins at the outputs again.
+        # twice that are used in several places. Nor does it call the hooks for accumulated gradients. Then ours begins at
+        # the outputs again.
         is_simple = all(len(one["intermediates"]) == 1 and "grads" in one for one in groups)
-        if is_simple and len(roots) == 1 and groups:
+        has_hooks = any(map(accumulation_hooks, weights)) and not arithmetic.is_first()
+        if is_simple and len(roots) == 1 and groups and not has_hooks:
             self._groups = groups
 
     def finish(self, weights: Sequence[Any]) -> None:

@@ -32,3 +32,16 @@ def test_two_halves(stage: str) -> None:
     torch.testing.assert_close([one.grad for one in leaves], [expected[0], None, None, None])
     backward.finish(weights)
     torch.testing.assert_close([one.grad for one in weights], expected[1:])
+
+
+def test_the_second_half_calls_hooks_for_accumulated_gradients() -> None:
+    inputs, weight = (torch.ones(3, 3, requires_grad=True) for _ in range(2))
+
+    def clear_first_row(parameter: Tensor) -> None:
+        parameter.grad[0] = 0
+
+    weight.register_post_accumulate_grad_hook(clear_first_row)
+    backward = Backward([(inputs @ weight).relu()], [torch.ones(3, 3)])
+    backward.to_inputs([inputs], [weight])
+    backward.finish([weight])
+    assert weight.grad[:, 0].tolist() == [0, 3, 3]
