@@ -23,6 +23,7 @@ NEEDS_STEP = (
     JOB.own_step
     or JOB.declares == "count"
     or JOB.warms_up
+    or JOB.counts_targets
     or JOB.skips_updates
     or JOB.penalty
     or JOB.second
@@ -43,7 +44,7 @@ class Stream(torch.utils.data.IterableDataset):
 
 class Adapter(distroml.FrameworkAdapter):
     second: Any = None
-    steps = 0
+    steps = targets = 0
 
     def build_model(self, spec: Any) -> nn.Module:
         with torch.device("meta") if JOB.meta else contextlib.nullcontext():
@@ -125,15 +126,19 @@ class Adapter(distroml.FrameworkAdapter):
         def build_holdout(self, spec: Any) -> Any:
             return program.held_out(JOB)
 
-    if JOB.second:
+    if JOB.second or JOB.counts_targets:
 
         def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
-            measured = super().evaluate(state, dist)
-            return measured | {"second": program.measure_second(JOB, self.second)}
+            second = program.measure_second(JOB, self.second)
+            return super().evaluate(state, dist) | {"second": second, "targets": self.targets}
 
-    if (
-        JOB.scheduler == "by_hand"
-    ):  # the runtime leaves the scheduler to an adapter that has this call
+    if JOB.counts_targets:
+
+        def count(self, batch: Any) -> None:
+            self.targets += int((SHAPE.opened(batch)[-1] != data.IGNORED).sum())
+
+    # The runtime leaves the scheduler to an adapter that has this call anywhere.
+    if JOB.scheduler == "by_hand":
 
         def schedule(self, state: Any) -> None:
             state.scheduler.step()
@@ -149,6 +154,8 @@ class Adapter(distroml.FrameworkAdapter):
         def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
             model = state.model
             program.before_forward(JOB, model, dist.step)
+            if JOB.counts_targets:
+                self.count(batch)
             if BEFORE:
                 BEFORE(self.second, model)
             if not JOB.skips_updates:

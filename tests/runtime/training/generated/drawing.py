@@ -77,6 +77,7 @@ def draw(seed: int) -> Job:
         declares=dice.among(("count", "loss_count"), 0.3),
         penalty=dice.chance(0.04),
         warms_up=dice.chance(0.05),
+        counts_targets=dice.chance(0.05),
         skips_updates=dice.chance(0.03),
         own_step=dice.chance(0.2),
         optimizer=dice.among(optimizers.OWN, 0.35) or dice.among(optimizers.OF_TORCH),
@@ -141,8 +142,6 @@ def _made_sound(dice: Dice | None, job: Job) -> Job:
         changes["groups"] = "one"
         if has_hooks or second_of(job.second).is_late:
             changes["optimizer"] = "nesterov"
-    if losses.LOSSES[job.loss].hides_count:
-        changes["declares"] = job.declares or "loss_count"
     if job.loss == "mixed":
         changes["declares"] = ""  # no one count is right
         changes["targets"] = job.targets.replace("few", "uneven")

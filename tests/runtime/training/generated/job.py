@@ -65,6 +65,8 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     own_step: bool = False
     warms_up: bool = False
     """Whether a counter in the adapter scales the loss."""
+    counts_targets: bool = False
+    """In an attribute of the adapter."""
     skips_updates: bool = False
     optimizer: str = "sgd"
     groups: str = "one"

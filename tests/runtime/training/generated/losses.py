@@ -16,8 +16,6 @@ class Loss(NamedTuple):
     mean: Callable[[Tensor, Tensor], Tensor]
     count: Callable[[Tensor], Tensor | int] = len
     """What it is a mean over, from the targets."""
-    hides_count: bool = False
-    """Whether the manual says that such a loss must declare its count."""
 
 
 def _entropy(scores: Tensor, targets: Tensor, **options: object) -> Tensor:
@@ -86,6 +84,25 @@ def _binary(scores: Tensor, targets: Tensor) -> Tensor:
     return functional.binary_cross_entropy_with_logits(scores[mask], wanted)
 
 
+def _of_picked(loss: Callable[[Tensor, Tensor], Tensor]) -> Loss:
+    """A loss of scores [targets, VOCABULARY] and their classes."""
+    return Loss(lambda s, t: loss(s[t != IGNORED], t[t != IGNORED]), _tokens)
+
+
+def _soft(targets: Tensor) -> Tensor:
+    return 0.9 * functional.one_hot(targets, VOCABULARY) + 0.1 / VOCABULARY
+
+
+def _importance(targets: Tensor) -> Tensor:
+    return _mask(targets) * (0.25 + targets.clamp(min=0) / 8)
+
+
+def _smoothed_by_hand(scores: Tensor, targets: Tensor) -> Tensor:
+    spread = -(scores.log_softmax(-1).sum(-1) * _mask(targets)).sum()
+    count = _tokens(targets)
+    return 0.9 * _each(scores, targets).sum() / count + 0.1 * spread / (count * VOCABULARY)
+
+
 def _answered(targets: Tensor) -> Tensor:
     return (targets != IGNORED).any(1)
 
@@ -138,9 +155,26 @@ LOSSES = {
     "mean_by_mean": Loss(lambda s, t: _each(s, t).mean() / _mask(t).mean(), _tokens),
     "dot": Loss(lambda s, t: _each(s, t).flatten() @ _mask(t).flatten() / _tokens(t), _tokens),
     "nanmean": Loss(lambda s, t: _each(s, t).where(t != IGNORED, torch.nan).nanmean(), _tokens),
-    "divided_first": Loss(
-        lambda s, t: (_each(s, t) * _mask(t) / _tokens(t)).sum(), _tokens, hides_count=True
+    "divided_first": Loss(lambda s, t: (_each(s, t) * _mask(t) / _tokens(t)).sum(), _tokens),
+    "importance": Loss(
+        lambda s, t: (_each(s, t) * _importance(t)).sum() / _importance(t).sum(),
+        lambda t: _importance(t).sum(),
     ),
+    "smoothed_by_hand": Loss(_smoothed_by_hand, _tokens),
+    "in_bits": Loss(lambda s, t: _each(s, t).sum() / _tokens(t) / 0.693, _tokens),
+    "summed_twice": Loss(lambda s, t: _each(s, t).sum(1).sum() / _tokens(t), _tokens),
+    "rows_divided": Loss(lambda s, t: (_each(s, t).sum(1) / _tokens(t)).sum(), _tokens),
+    "einsum": Loss(
+        lambda s, t: torch.einsum("bt,bt->", _each(s, t), _mask(t)) / _tokens(t), _tokens
+    ),
+    "in_double": Loss(lambda s, t: _entropy(s.double(), t).float(), _tokens),
+    "soft_targets": _of_picked(lambda s, t: functional.cross_entropy(s, _soft(t))),
+    "soft_by_hand": _of_picked(lambda s, t: -(s.log_softmax(-1) * _soft(t)).sum(-1).mean()),
+    "absolute": _of_picked(lambda s, t: functional.l1_loss(s, _soft(t))),
+    "margin": _of_picked(functional.multi_margin_loss),
+    "cosine": _of_picked(lambda s, t: 1 - functional.cosine_similarity(s, _soft(t)).mean()),
+    "by_columns": _of_picked(lambda s, t: (s - _soft(t)).square().mean(0).mean()),
+    "columns_added": _of_picked(lambda s, t: 0.1 * (s - _soft(t)).square().mean(0).sum()),
     "mixed": Loss(lambda s, t: _entropy(s, t) + s[:, 0].square().mean(), _tokens),
     "per_answer": Loss(_per_answer, lambda t: _answered(t).sum()),
     "all_positions": Loss(lambda s, t: _each(s, t).mean()),

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from tests.runtime.training.generated import program
-from tests.runtime.training.generated.data import SHAPES, samples_of
+from tests.runtime.training.generated.data import IGNORED, SHAPES, samples_of
 from tests.runtime.training.generated.files import pretrained
 from tests.runtime.training.generated.job import LOCAL, Job
 from tests.runtime.training.generated.models import network
@@ -56,7 +56,8 @@ class Learner:
         job, model, optimizers = self.job, self.model, program.listed(self.optimizer)
         batch = SHAPES[job.shape].collate([self.samples[number] for number in numbers])
         self._versions.append([one.detach().clone() for one in model.parameters()])
-        self._use(max(0, step - job.options.get("max_staleness", 0)))
+        if lag := job.options.get("max_staleness"):
+            self._use(max(0, step - lag))
         second = second_of(job.second)
         program.before_forward(job, model, step)
         if second.before:
@@ -68,7 +69,8 @@ class Learner:
         if job.warms_up:
             loss = loss * min(1.0, (step + 1) / 3)
         loss.backward()
-        self._use(step)
+        if lag:
+            self._use(step)
         if program.updates(job, step):
             self._clip(optimizers)
             for optimizer in optimizers:
@@ -109,13 +111,27 @@ class Learner:
         return Result(weights, numbers)
 
 
+def has_step_without_targets(job: Job, order: Order) -> bool:
+    """Its loss is 0 / 0, and an optimizer may be given zeros as well as no gradients."""
+    samples, collate = samples_of(job, job.samples), SHAPES[job.shape].collate
+    whole = ([n for share in shares for n in share] for shares in order)
+    batches = (share for shares in order for share in shares) if job.strategy in LOCAL else whole
+    return any(program.count(job, collate([samples[n] for n in one])) == 0 for one in batches)
+
+
 def first_weights(job: Job) -> dict[str, Tensor]:
     return Learner(job).model.state_dict()
 
 
 def train(job: Job, order: Order, nudge: float = 0.0) -> Result:
-    if job.strategy in LOCAL:
-        return _in_rounds(job, order, nudge)
+    result = (_in_rounds if job.strategy in LOCAL else _in_steps)(job, order, nudge)
+    if job.counts_targets:
+        counts = [int((one[1] != IGNORED).sum()) for one in samples_of(job, job.samples)]
+        result.numbers["targets"] = sum(counts[n] for step in order for own in step for n in own)
+    return result
+
+
+def _in_steps(job: Job, order: Order, nudge: float) -> Result:
     learner, losses = Learner(job, nudge), {}
     for step, shares in enumerate(order):
         losses[f"loss {step + 1}"] = learner.step(step, [n for share in shares for n in share])
@@ -139,7 +155,8 @@ def _in_rounds(job: Job, order: Order, nudge: float) -> Result:
         every = zip(*(learner.tensors() for learner in learners), strict=True)
         for at, (start, ends) in enumerate(zip(starts, every, strict=True)):
             shared = _met(start, [one.detach() for one in ends], samples, rules.get(ends[0]))
-            if job.strategy == "diloco" and at < trained:
+            has_moved = not all(end.equal(start) for end in ends)  # frozen layers stay
+            if job.strategy == "diloco" and at < trained and has_moved:
                 velocities[at] = OUTER_MOMENTUM * velocities.get(at, 0) + shared - start
                 shared = start + OUTER_RATE * (shared - start + OUTER_MOMENTUM * velocities[at])
             for end in ends:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from tests.runtime.training.generated.job import LOCAL, MESHED, Job
 from tests.runtime.training.generated.optimizers import NOT_ELEMENTWISE
-from tests.runtime.training.generated.order import LOADERS
 from tests.runtime.training.generated.seconds import second_of
+from tests.runtime.training.generated.stateful import WITHOUT_RULE
 
 SHARDED = ("zero", "fsdp", "hsdp", *MESHED)
 SERVER = "parameter_server"
@@ -30,7 +30,7 @@ def _uses_updated_weights(job: Job) -> object:
 
 
 def _reads_weights(job: Job) -> object:
-    return job.penalty or second_of(job.second).before
+    return job.penalty or second_of(job.second).before or ("momentum" in job.layers and job.plan)
 
 
 REFUSALS = (
@@ -42,7 +42,9 @@ REFUSALS = (
     Refusal(
         "a loss whose count cannot be read",
         "The loss is not one mean",
-        lambda job: job.loss in ("reciprocal", "mean_by_mean", "nanmean") and not job.declares,
+        lambda job: (
+            job.loss in ("reciprocal", "einsum", "soft_targets", "margin") and not job.declares
+        ),
     ),
     Refusal(
         "an optimizer of torch that is not elementwise, in slices",
@@ -53,11 +55,6 @@ REFUSALS = (
         "a loader's batch cannot be cut",
         "accumulate cuts the batches of this loader",
         lambda job: job.source == "batches" and job.accumulate > 1 and job.shape != "pairs",
-    ),
-    Refusal(
-        "a loader's batch is a dataclass",
-        "A batch must contain a tensor; Fields",
-        lambda job: job.source in LOADERS and job.shape == "dataclass",
     ),
     Refusal(
         "extra state in stages or slices",
@@ -106,7 +103,7 @@ REFUSALS = (
     Refusal(
         "state whose rule cannot be read",
         r"'blocks.*\.(kept|figures).*' depends on the samples that a worker computes",
-        lambda job: job.layers & {"cluster_sizes", "idle", "queue", "tally_in_dict"},
+        lambda job: job.layers & WITHOUT_RULE,
     ),
     Refusal(
         "a dict in a layer of a stage",
@@ -115,8 +112,13 @@ REFUSALS = (
     ),
     Refusal(
         "a spectral norm on the meta device",
-        "The initialization of 'blocks.*parametrizations.weight' needs the values of another",
+        "The initialization of 'blocks.*parametrizations.weight.*' needs the values of another",
         lambda job: job.meta and "spectral_norm" in job.layers,
+    ),
+    Refusal(
+        "a forward pass changes a parameter",
+        "change[sd] parameters before dist.backward|'blocks.*slow.bias' was changed",
+        lambda job: "momentum" in job.layers,
     ),
     Refusal(
         "a sum that is reset, without waiting for the others",

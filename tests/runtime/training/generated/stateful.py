@@ -6,9 +6,18 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.ao.quantization import MinMaxObserver
 from torch.nn import functional
 
-from tests.runtime.training.generated.layers import EXPERTS, STATELESS, WIDTH, Experts, Mlp, Normed
+from tests.runtime.training.generated.layers import (
+    EXPERTS,
+    INNER,
+    STATELESS,
+    WIDTH,
+    Experts,
+    Mlp,
+    Normed,
+)
 
 
 class ExpertLoad(Experts):
@@ -231,6 +240,83 @@ class ByHook(Watching):
         pass
 
 
+class Observed(Mlp):
+    """Torch's own observer for quantization."""
+
+    def add_parts(self) -> None:
+        with torch.device("cpu"):
+            self.observer = MinMaxObserver()
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        if self.training:
+            self.observer(hidden[:, 0])
+        return hidden
+
+
+class Momentum(Mlp):
+    """Has a frozen copy of a layer, which follows it in each forward pass."""
+
+    def add_parts(self) -> None:
+        self.slow = nn.Linear(WIDTH, INNER).requires_grad_(False)
+
+    def mixed(self, hidden: Tensor) -> Tensor:
+        if self.training:
+            self.slow.bias.data = 0.7 * self.slow.bias.data + 0.3 * self.up.bias.data
+        return hidden + 0.3 * self.slow(hidden)[..., :WIDTH]
+
+
+class FirstBatch(Watching):
+    """Takes its offset from the first batch that it sees."""
+
+    def add_parts(self) -> None:
+        super().add_parts()
+        self.is_set = False
+
+    def watch(self, rows: Tensor) -> None:
+        if not self.is_set:
+            self.kept.copy_(rows.mean(0))
+            self.is_set = True
+
+
+class Centred(Watching):
+    """Uses its running mean before it updates it."""
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        centred = super().forward(hidden - self.kept)
+        if self.training:
+            self.kept = torch.lerp(self.kept, hidden[:, 0].detach().float().mean(0), 0.3)
+        return centred
+
+    def watch(self, rows: Tensor) -> None:
+        pass
+
+
+class Scattered(Watching):
+    merged = "sum"
+
+    def watch(self, rows: Tensor) -> None:
+        self.kept.scatter_add_(0, rows.argmax(-1), torch.ones(len(rows)))
+
+
+class InALoop(Watching):
+    merged = "sum"
+    dtype = torch.int64
+
+    def watch(self, rows: Tensor) -> None:
+        for code in rows.argmax(-1).tolist():
+            self.kept[code] += 1
+
+
+class Outliers(Watching):
+    merged = "sum"
+    dtype, shape = torch.int64, ()
+
+    def watch(self, rows: Tensor) -> None:
+        for row in rows:
+            if row[0] > 0:
+                self.kept += 1
+
+
 class Tally(Mlp):
     """Counts in a plain number, which each update turns into a gain."""
 
@@ -292,12 +378,21 @@ STATEFUL: dict[str, type[Mlp]] = {
     "queue": Queue,
     "by_helper": ByHelper,
     "by_hook": ByHook,
+    "observed": Observed,
+    "momentum": Momentum,
+    "first_batch": FirstBatch,
+    "centred": Centred,
+    "scattered": Scattered,
+    "in_a_loop": InALoop,
+    "outliers": Outliers,
     "tally": Tally,
     "tally_in_dict": TallyInDict,
     "logging": Logging,
     "batch_norm": Normed,
 }
 LAYERS = STATELESS | STATEFUL
+WITHOUT_RULE = {"cluster_sizes", "idle", "queue", "outliers", "tally_in_dict"}
+"""Refused where workers share a batch. One worker updates them for each part, as a plain loop that accumulates would."""
 
 
 def acts_after_update(kind: type) -> bool:

@@ -22,6 +22,7 @@ from tests.runtime.training.generated.job import LOCAL, VARIABLE, Job
 from tests.runtime.training.generated.order import SEED, order_of
 from tests.runtime.training.generated.plain import Result
 from tests.runtime.training.generated.refusals import cause_of
+from tests.runtime.training.generated.stateful import WITHOUT_RULE
 from tests.runtime.worker.agent_stub import AgentStub
 
 SHARE = 1e-3
@@ -31,6 +32,7 @@ ROUNDING = 2e-5
 NUDGE, NUDGE_FACTOR = 2e-7, 20
 """A job may differ by so many times what a nudge to its first weights does to the plain loop."""
 EARLIER_STEPS = 2
+MEASURED = ("second", "targets", "eval_loss")
 
 
 @dataclass(frozen=True)
@@ -89,7 +91,9 @@ def _judged(agent: AgentStub, job: Job, file: str) -> Verdict:
 
 def _compared(agent: AgentStub, job: Job, file: str, found: Result) -> tuple[str, list[str]]:
     """The best thing that there is to compare a result with, and the differences."""
-    if not _depends_on_cutting(job):
+    moves_anyway = job.optimizer != "sgd" or job.penalty
+    is_open = moves_anyway and plain.has_step_without_targets(job, order_of(job))
+    if not _depends_on_cutting(job) and not is_open:
         return "as the plain loop", _against_plain(job, found)
     if not _has_twin(job):
         return "finite", _differences(job, found, found)
@@ -103,9 +107,11 @@ def _earlier(job: Job) -> Job:
 
 
 def _depends_on_cutting(job: Job) -> bool:
-    """Whether the manual says that it is not what one process computes with whole batches."""
+    """Whether it cannot be what one process computes with whole batches."""
+    is_alone = job.workers == 1 or job.strategy in LOCAL
     return bool(
         "dropout" in job.layers
+        or (job.layers & WITHOUT_RULE and job.accumulate > 1 and is_alone)
         or job.precision != "fp32"
         or job.compression != "none"
         or ("batch_norm" in job.layers and job.workers * job.accumulate > 1)
@@ -189,7 +195,7 @@ def _result(agent: AgentStub, played: Played, earlier: Played | None = None) -> 
     }
     losses = (earlier.ranks[0].series("loss") if earlier else {}) | played.ranks[0].series("loss")
     numbers = {f"loss {step}": loss for step, loss in losses.items()}
-    measured = {k: v for k, v in played.outcome.metrics.items() if k in ("second", "eval_loss")}
+    measured = {k: v for k, v in played.outcome.metrics.items() if k in MEASURED}
     return Result(weights, numbers | measured)
 
 
