@@ -168,7 +168,11 @@ class RunningStatistics:
             at += one.nbytes
 
     def _tell_if_changed(self, one: Shared, now: Tensor, before: Tensor) -> None:
-        if one.place.is_buffer and not is_torch(type(one.place.owner)) and not now.equal(before):
+        if (
+            one.place.is_saved_buffer
+            and not is_torch(type(one.place.owner))
+            and not now.equal(before)
+        ):
             self._tell(
                 one,
                 f"All workers have changed the buffer '{one.path}' alike, so that counts once. If it counts samples or tokens, "

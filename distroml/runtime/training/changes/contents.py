@@ -18,13 +18,20 @@ from distroml.runtime.training.state.tensor_bytes import oddity, tensor_view
 SCALARS = (int, float, bool, str, type(None), np.generic)
 COLLECTIONS = (list, tuple, dict, set, deque)
 MAX_NESTING = 4
+MAX_MEMBERS = 1024
+"""A longer collection holds data."""
 MAX_MARKED_BYTES = 1024 * 1024
 MODULE_OWN = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
 
 def members(collection: Any) -> Iterable[Any]:
-    return collection.values() if isinstance(collection, dict) else collection
+    """Those that are looked into. Of a long history or table the first one stands for all: each step would search it."""
+    found = collection.values() if isinstance(collection, dict) else collection
+    if len(collection) <= MAX_MEMBERS:
+        return found
+    first = next(iter(found))
+    return found if isinstance(first, Tensor) and first.dim() else [first]
 
 
 def is_data(value: object, depth: int = MAX_NESTING) -> bool:

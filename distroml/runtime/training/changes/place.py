@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.changes import rules, source
-from distroml.runtime.training.changes.reading import Findings, updated
+from distroml.runtime.training.changes.reading import Findings, sources, updated
 from distroml.runtime.training.changes.rules import Rule
 from distroml.runtime.training.changes.terms import Key, Needs, Over, Use
 from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
@@ -41,6 +41,8 @@ class Place:
     """Whether a step changes it after ``dist.backward``."""
     changes_in_evaluation: bool = False
     """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
+    is_reset_late: bool = False
+    """Whether it is local and reset after ``dist.backward``, which only the last part of a batch reaches."""
     holds_number: bool = False
     """Whether it began as a number of Python."""
     problem: str = ""
@@ -56,11 +58,16 @@ class Place:
     def value(self) -> Any:
         """A class may give the first value of a number."""
         first = getattr(type(self.owner), self.name, None)
-        return self.table.get(self.name, first if is_number(first) else None)
+        table = self.table  # that of TorchScript has no ``get``
+        return table[self.name] if self.name in table else first if is_number(first) else None
 
     @property
     def is_buffer(self) -> bool:
         return isinstance(self.owner, nn.Module) and self.name in buffer_table(self.owner)
+
+    @property
+    def is_saved_buffer(self) -> bool:
+        return self.is_buffer and self.name not in non_persistent_buffers(self.owner)
 
 
 class Change(NamedTuple):
@@ -76,11 +83,12 @@ def is_number(value: object) -> bool:
     return type(value) in (int, float, bool)
 
 
-def judged(place: Place, changes: Sequence[Change], *, exchanges: bool) -> Place:
+def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool) -> Place:
     """``place`` with the rule that follows from ``changes``.
 
     Args:
         exchanges: the adapter exchanges values itself, so it may add up the workers' figures for the log.
+        steers: further state is derived from it after ``dist.backward``.
     """
     early = [one for one in changes if one.key in one.found.early]
     late = [found.late[key] for found, key, _ in changes if key in found.late]
@@ -97,6 +105,9 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool) -> Place
         changes_late=bool(late),
         holds_number=is_number(place.value),
     )
+    if not steers and _lives_in_one_step(place, changes):
+        place = replace(place, rule=Rule.LOCAL, is_reset_late=bool(late) and place.is_used)
+        return _as_buffer(place) if place.is_buffer else place
     if keeps_old and any(updated(key) in found.used for found, key, _ in early):
         # Running means may be used at once, as BatchNorm's samples are.
         is_excused = rule.goes_on or rule is Rule.ONCE or (rule is Rule.MEAN and place.is_buffer)
@@ -127,7 +138,7 @@ def declared(place: Place, rule: Rule) -> Place:
         DistroMLError: it cannot have that one.
     """
     fits = is_number(place.value) or isinstance(place.value, Tensor)
-    if rule is Rule.LOCAL and _is_saved(place):
+    if rule is Rule.LOCAL and place.is_saved_buffer:
         raise DistroMLError(
             f"state_rules makes the buffer '{place.path}' local, but checkpoints have one value of it. Register it with "
             "persistent=False."
@@ -149,10 +160,6 @@ def declared(place: Place, rule: Rule) -> Place:
         changes_in_evaluation=place.changes_in_evaluation,
         holds_number=is_number(place.value),
     )
-
-
-def _is_saved(place: Place) -> bool:
-    return place.is_buffer and place.name not in non_persistent_buffers(place.owner)
 
 
 def _as_buffer(place: Place) -> Place:
@@ -180,12 +187,28 @@ def _rule_of(place: Place, change: Change) -> Rule:
         return Rule.LOCAL if is_remade and found.layer is not None else rule
     if place.is_buffer and not rule.goes_on:
         return rule
-    is_remade = key in found.conditional and place.is_buffer and not _is_saved(place)
+    is_remade = key in found.conditional and place.is_buffer and not place.is_saved_buffer
     is_scratch = key not in new.uses and (key not in found.used or is_remade)
     is_cache = rules.is_cache(
         key, new, is_conditional=key in found.conditional, is_tensor=is_tensor
     )
     return Rule.LOCAL if is_scratch or is_cache else rule
+
+
+def _lives_in_one_step(place: Place, changes: Sequence[Change]) -> bool:
+    """Whether each step resets it, and no rule merges what it holds meanwhile: a hidden state, the outputs that hooks collect."""
+    others = [one for one in changes if not _resets(one)]
+    if not 0 < len(others) < len(changes) or any(key in found.late for found, key, _ in others):
+        return False
+    kinds = [(_rule_of(place, one), one.found.early[one.key].over) for one in others]
+    return any(kind[0] is Rule.UNKNOWN or kind == (Rule.MEAN, Over.EACH) for kind in kinds)
+
+
+def _resets(change: Change) -> bool:
+    found, key, _ = change
+    new = (found.early | found.late)[key]
+    is_new = new.needs is not Needs.VALUES and key not in sources(new.uses)
+    return is_new and key not in found.conditional | found.after_return
 
 
 def _resets_or_adds(change: Change) -> bool:

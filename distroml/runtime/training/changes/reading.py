@@ -34,7 +34,8 @@ _OPERATORS: dict[type, str] = {
     ast.Add: "add", ast.Sub: "sub", ast.Mult: "mul", ast.Div: "div", ast.BitOr: "bitwise_or", ast.BitAnd: "bitwise_and",
     ast.MatMult: "matmul",
 }  # fmt: skip
-_OF_COLLECTIONS = ("append", "appendleft", "extend", "insert", "pop", "popleft", "clear", "update")
+_GROWING = ("append", "appendleft", "extend", "insert")
+_OF_COLLECTIONS = (*_GROWING, "pop", "popleft", "clear", "update")
 _CALLING = ("checkpoint", "step", "apply")
 """These call their first argument with the others."""
 _UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
@@ -72,6 +73,8 @@ class Findings:
     """Those whose earlier value enters the outputs or the loss."""
     conditional: set[Key] = field(default_factory=set)
     """Those that only some calls assign."""
+    after_return: set[Key] = field(default_factory=set)
+    """Those that are assigned below a ``return``, which may have been taken."""
     guarded: dict[Key, set[Key | None]] = field(default_factory=dict)
     """What is assigned under a condition on each; None stands for a hook that is registered."""
     owners: dict[int, object] = field(default_factory=dict)
@@ -129,6 +132,7 @@ class _Reader:
         self._returned: list[Term] = []
         self._conditions: list[Term] = []
         self._is_for_each_sample = False
+        self._caller_may_have_returned = False
         self._calls_left = MAX_CALLS
 
     def follow(
@@ -150,7 +154,8 @@ class _Reader:
         self._calls_left -= 1
         given = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
         named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
-        outer = self._names, self._returned
+        outer = self._names, self._returned, self._caller_may_have_returned
+        self._caller_may_have_returned = self._may_have_returned
         self._names, self._returned = closure | _bind(definition.args, given, named, rest), []
         self._stack.append(function)
         if isinstance(definition, ast.Lambda):
@@ -161,8 +166,12 @@ class _Reader:
         for other in others:
             result = terms.either(result, other)
         self._stack.pop()
-        self._names, self._returned = outer
+        self._names, self._returned, self._caller_may_have_returned = outer
         return result
+
+    @property
+    def _may_have_returned(self) -> bool:
+        return self._caller_may_have_returned or bool(self._returned)
 
     # --- statements --------------------------------------------------------------------------------------------
 
@@ -182,6 +191,8 @@ class _Reader:
                 self._augment(target, _OPERATORS.get(type(operator), ""), self._term(value))
             case ast.Return(ast.expr() as value):
                 self._returned.append(self._under_conditions(self._term(value)))
+            case ast.Return():
+                self._returned.append(Term())
             case ast.Expr(value):
                 self._term(value)
             case ast.FunctionDef(name):
@@ -215,7 +226,8 @@ class _Reader:
 
     def _branch(self, test: ast.expr, body: list[ast.stmt], orelse: list[ast.stmt]) -> None:
         condition = self._term(test)
-        if isinstance(test, ast.Attribute) and test.attr == "training":
+        is_training = isinstance(test, ast.Attribute) and test.attr == "training"
+        if is_training or (not orelse and self._picks_layers(test)):
             self._block(body)
             return
         names, stored, was_late = dict(self._names), dict(self.stored), self.is_late
@@ -230,6 +242,14 @@ class _Reader:
         self.found.conditional |= first_stored.keys() ^ self.stored.keys()
         for key, term in first_stored.items():
             self.stored[key] = terms.either(term, self.stored.get(key, term))
+
+    def _picks_layers(self, test: ast.expr) -> bool:
+        """As ``isinstance(layer, Cell)`` in a loop: each step gives the same answers."""
+        match test:
+            case ast.Call(ast.Name("isinstance" | "hasattr"), [ast.Name() as asked, _]):
+                term = self._term(asked)
+                return term.thing is UNKNOWN and not (term.needs or term.place)
+        return False
 
     def _loop(self, target: ast.expr, over: ast.expr, body: Callable[[], object]) -> None:
         whole, before = self._term(over), self._is_for_each_sample
@@ -269,6 +289,8 @@ class _Reader:
         if key is None or (term.uses == {key: Use.SAME} and not term.needs):
             return
         self._note_guarded(key)
+        if self._may_have_returned:
+            self.found.after_return.add(key)
         if not self._conditions:
             self.found.conditional.discard(key)
         if any(one.needs is Needs.VALUES and one.over is not Over.EACH for one in self._conditions):
@@ -381,16 +403,25 @@ class _Reader:
             return term
         return self._any_call(node)
 
+    def _arguments(self, node: ast.expr) -> Sequence[Term]:
+        """A wrapper of ``train_step`` hands on its ``*arguments``."""
+        if not isinstance(node, ast.Starred):
+            return [self._term(node)]
+        term = self._term(node.value)
+        return term.items if any(one is DIST for one in term.items) else [terms.opaque([term])]
+
     def _any_call(self, node: ast.Call) -> Term:
-        arguments = [self._term(one) for one in node.args]
+        arguments = [term for one in node.args for term in self._arguments(one)]
         named = {one.arg or "**": self._term(one.value) for one in node.keywords}
         if isinstance(node.func, ast.Attribute):
             name, owner = node.func.attr, self._term(node.func.value)
-            if owner.thing is DIST.thing:
+            is_unknown = owner.thing is UNKNOWN or owner.thing is None  # as self.dist is
+            if owner.thing is DIST.thing or (name == "backward" and is_unknown and arguments):
                 return self._exchange(name, node, [*arguments, *named.values()])
             called = self._method(node.func.value, owner, name)
             if owner.thing is UNKNOWN and not owner.needs and not hasattr(Tensor, name):
-                self.found.calls.append(Call(name, arguments, self.is_late, bool(self._conditions)))
+                may_be_left = bool(self._conditions) or (self.is_late and self._may_have_returned)
+                self.found.calls.append(Call(name, arguments, self.is_late, may_be_left))
         else:
             name, owner = getattr(node.func, "id", ""), None
             called = self._term(node.func).thing
@@ -442,8 +473,9 @@ class _Reader:
             return target
         if arguments and (name.endswith("_") or name in _OF_COLLECTIONS or name == "add"):
             old = arguments[0]
-            if name == "add" and isinstance(old.thing, set):
-                return self._change(nodes[0], old, terms.opaque(arguments))
+            if (new := _collection_after(plain, arguments, named)) is not None:
+                self._change(nodes[0], old, new)
+                return Term()  # so a lambda that does this as a hook leaves the outputs alone
             if plain in ("copy", "fill", "zero"):
                 return self._change(nodes[0], old, arguments[1] if arguments[1:] else Term())
             if name != "add" and (name.endswith("_") or old.thing is not UNKNOWN):
@@ -482,6 +514,21 @@ class _Reader:
         return is_own or has_state or not source.is_library(function)
 
 
+def _collection_after(name: str, arguments: list[Term], named: dict[str, Term]) -> Term | None:
+    """What a method that returns nothing makes of the collection in the first argument; None for any other call."""
+    old, *given = [*arguments, *named.values()]
+    if name == "clear":
+        return Term()
+    if name == "setitem" and len(given) == 2:
+        return terms.indexed(old, *given)
+    if name == "update" and type(old.thing) is dict:
+        has_fixed_keys = len(arguments) == 1
+        new = terms.opaque(given)
+        return terms.indexed(old, Term(), new) if has_fixed_keys else terms.opaque([old, new])
+    is_added = name == "add" and isinstance(old.thing, set)
+    return terms.opaque([old, *given]) if is_added or name in _GROWING else None
+
+
 def _bind(
     parameters: ast.arguments, given: Sequence[Term], named: dict[str, Term], rest: Term
 ) -> dict[str, Term]:
@@ -491,6 +538,8 @@ def _bind(
     names = dict.fromkeys([*positional, *(one.arg for one in others if one)], rest)
     if rest is not DATA and "**" not in named:
         names |= dict.fromkeys(positional[len(positional) - len(parameters.defaults) :], Term())
+    if parameters.vararg and (extra := tuple(given[len(positional) :])):
+        names[parameters.vararg.arg] = replace(terms.opaque([rest, *extra]), items=extra)
     return names | named | dict(zip(positional, given, strict=False))
 
 

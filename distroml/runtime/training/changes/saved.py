@@ -59,7 +59,7 @@ def caches_of(places: Places, module: nn.Module) -> set[str]:
     """The attributes of a layer that describe a cache which is not saved, such as its length."""
     local = (places.get(module, name) for name in vars(module))
     names = {one.name for one in local if one and one.rule is Rule.LOCAL}
-    has_saved_cache = any(places.get(module, name) for name in buffer_table(module))
+    has_saved_cache = any(places.get(module, name) for name, _ in buffer_table(module).items())
     return set() if has_saved_cache else names
 
 

@@ -116,7 +116,7 @@ class Snapshot:
             self._add_object(value, depth)
             for table in (parameter_table(value), buffer_table(value)):
                 own = {n: one for n, one in table.items() if _is_kept(self._places.get(value, n))}
-                self._undo.append(partial(table.update, own))
+                self._undo.append(partial(_put_into, table, own))
                 for one in own.values():
                     self._add(one)
             for child in value.children():
@@ -130,7 +130,8 @@ class Snapshot:
         self._tables.append((owner, dict(vars(owner))))
         for name, value in vars(owner).items():
             place = self._places.get(owner, name)
-            if name not in MODULE_OWN and _is_kept(place):
+            is_table = isinstance(value, np.ndarray) and value.nbytes > contents.MAX_MARKED_BYTES
+            if name not in MODULE_OWN and _is_kept(place) and (place or not is_table):
                 self._add(value, depth - 1)
 
     def _add_collection(self, collection: Any, depth: int) -> None:
@@ -156,7 +157,9 @@ class Snapshot:
 
 def _is_kept(place: Place | None) -> bool:
     """The tensors that shards merge are put back with the running statistics."""
-    return place is None or not (place.rule.goes_on or (place.is_shared and not place.holds_number))
+    if place is None or place.is_reset_late:
+        return True
+    return not (place.rule.goes_on or (place.is_shared and not place.holds_number))
 
 
 def _copied_on_write(tensor: Tensor) -> Tensor:
@@ -165,6 +168,11 @@ def _copied_on_write(tensor: Tensor) -> Tensor:
         with suppress(RuntimeError):
             return lazy_clone(tensor)
     return tensor.clone(memory_format=torch.preserve_format)
+
+
+def _put_into(table: dict[str, Any], own: dict[str, Any]) -> None:
+    for name, tensor in own.items():  # the tables of TorchScript have no ``update``
+        table[name] = tensor
 
 
 def _copy(collection: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -80,7 +80,7 @@ class Survey:
     def attributes(self) -> Iterator[Place]:
         """All buffers and attributes that there are."""
         for key, (_, owner) in self._owners.items():
-            buffers = buffer_table(owner) if isinstance(owner, nn.Module) else {}
+            buffers = buffer_table(owner).keys() if isinstance(owner, nn.Module) else ()
             yield from (self._place((key, name)) for name in {*vars(owner), *buffers} - MODULE_OWN)
 
     def places(self) -> list[Place]:
@@ -94,13 +94,16 @@ class Survey:
         exchanges = any(one.exchanges for one in (*self._findings, self._of_evaluation))
         # Of a class that changes nothing only one layer was read.
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
+        steering = self._steering(used)
         places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
         for key, by in changes.items():
             place, kind = self._place(key), type(self._owners[key[0]][1])
-            is_used = (kind, key[1]) in kinds or source.is_torch(kind)
+            # Torch's layers are not read. They use no list that a hook keeps on them.
+            is_log = isinstance(place.value, (list, dict, deque))
+            is_used = (kind, key[1]) in kinds or (source.is_torch(kind) and not is_log)
             place = replace(place, is_used=is_used, guards=self._guards(by))
             known = [Change(*one, self._is_constant(*one, changes)) for one in by]
-            places[key] = judged(place, known, exchanges=exchanges)
+            places[key] = judged(place, known, exchanges=exchanges, steers=key[1] in steering)
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
             on_purpose = {one for key in found.late for one in self._meant_by(key, found)}
@@ -129,7 +132,7 @@ class Survey:
                 function, _ = source.function_of(source.attribute_of(layer, call.name))
                 if function and call.name != "forward" and not source.is_torch(function):
                     more = read(getattr(layer, call.name), call.arguments, is_late=call.is_late)
-                    more.conditional |= more.early.keys() if call.is_conditional else set()
+                    more.conditional |= {*more.early, *more.late} if call.is_conditional else set()
                     more.layer, more.used = found.layer, set()
                     yield more
 
@@ -173,6 +176,16 @@ class Survey:
             for one in found.guarded.get(key, ())
             if one is None or (one != key and one[0] in self._owners)
         )
+
+    def _steering(self, used: set[Key]) -> set[str]:
+        """The names of the attributes from which code after ``dist.backward`` derives more than the adapter's log."""
+        return {
+            name
+            for found in self._findings
+            for key, new in found.late.items()
+            if key in used or self._owners.get(key[0], ("",))[0] != OF_ADAPTER
+            for _, name in sources(new.uses) - {key}
+        }
 
     def _changed_by_evaluation(self, used: set[Key]) -> Iterator[Key]:
         """Numbers such as the best loss so far."""

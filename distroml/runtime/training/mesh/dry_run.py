@@ -175,7 +175,7 @@ class _Tracker(TorchDispatchMode):
         places = (
             "'" + f"{path}.{name}".lstrip(".") + "'"
             for path, module in self._model.named_modules()
-            for name, value in (buffer_table(module) | vars(module)).items()
+            for name, value in {**buffer_table(module), **vars(module)}.items()
             if any(one.untyped_storage() is storage for one in _tensors(value))
         )
         user = "train_step or the loss" if self._stage is None else "A later stage of the pipeline"

@@ -24,7 +24,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.manifest import VALUES_PREFIX
 from distroml.runtime.control.console import say
 from distroml.runtime.training import arithmetic, torch_compat
-from distroml.runtime.training.changes.contents import has_state_dict, keeps_own_sums
+from distroml.runtime.training.changes.contents import MAX_MEMBERS, has_state_dict, keeps_own_sums
 from distroml.runtime.training.changes.places import Places
 from distroml.runtime.training.state import lr_schedule, model_state, optimizer_state
 from distroml.runtime.training.state.as_built import (
@@ -45,8 +45,6 @@ DATA = (DataLoader, Dataset, Sampler)
 LATE = "*"
 """Key, among the attribute states, of the names of lazily created attributes. It is not a valid
 attribute name."""
-MAX_MEMBERS = 1024
-"""A longer collection holds data, and each step would search it."""
 PATIENCE_STEPS = 100
 """For how long a state may wait for its attribute before that is logged."""
 

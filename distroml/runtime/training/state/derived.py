@@ -129,6 +129,6 @@ def _parts(one: Any) -> Iterator[tuple[object, Any]]:
     elif isinstance(one, (list, tuple, deque)):
         yield from enumerate(one)
     elif isinstance(one, nn.Module):  # so that paths are the usual names
-        yield from (parameter_table(one) | buffer_table(one) | module_table(one)).items()
+        yield from {**parameter_table(one), **buffer_table(one), **module_table(one)}.items()
     with suppress(TypeError):  # it has no attributes of its own
         yield from list(vars(one).items())

@@ -141,6 +141,31 @@ def test_the_rule_of_what_a_step_does(
     assert (place.rule, place.problem) == (rule, problem)
 
 
+CARRY = "self.nothing = torch.tanh(y)"
+FORGET = "for layer in state.model:\n    if isinstance(layer, Layer):\n        layer.nothing = None"
+
+
+@pytest.mark.parametrize(
+    ("code", "rule"),
+    [
+        ({"before": "state.model[0].nothing = torch.zeros(len(batch[0]), 4)"}, "local"),
+        ({"before": FORGET}, "local"),
+        ({"after": FORGET}, "local"),
+        ({"forward": "self.items.append(x)", "before": "state.model[0].items.clear()"}, "local"),
+        (
+            {"forward": "self.number = self.number / 2 + x", "after": "state.model[0].number = 0"},
+            "local",
+        ),
+        ({"after": "if state.step % 4:\n    state.model[0].nothing = None"}, "unknown"),
+        ({"after": f"if state.step % 4:\n    return\n{FORGET}"}, "unknown"),
+        ({"after": f"state.model[1].bias.data -= state.model[0].nothing\n{FORGET}"}, "unknown"),
+    ],
+)
+def test_what_each_step_resets_is_local(tmp_path: Path, code: dict[str, str], rule: str) -> None:
+    (place,) = places_in(tmp_path, **{"forward": CARRY} | code).all.values()
+    assert place.rule == rule
+
+
 def test_shards_that_set_one_element_to_different_values_have_no_result() -> None:
     start, shares = torch.tensor([0, 0, 0]), torch.tensor([0.5, 0.5])
     both = merged(Rule.ELEMENTS, start, torch.tensor([[1, 0, 3], [0, 2, 3]]), shares)
