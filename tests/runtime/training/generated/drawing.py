@@ -187,7 +187,8 @@ def _disturbed(dice: Dice, job: Job) -> Job:
     if present == 1 or dice.chance(0.15):
         return replace(job, ranks=ranks, kill=Death("*", dice.randint(1, job.steps - 1)))
     exchange = dice.among((1, 2), 0.4, 0)
-    step = dice.randint(0 if exchange else 1, job.steps - 2)
+    # If the first step that changes parameters early is cut short, the survivors end too, which the harness does not play.
+    step = dice.randint(0 if exchange and "momentum" not in job.layers else 1, job.steps - 2)
     return replace(
         job, ranks=ranks, kill=Death(dice.randrange(present), step, exchange, dice.chance(0.7))
     )

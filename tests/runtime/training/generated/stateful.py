@@ -11,7 +11,6 @@ from torch.nn import functional
 
 from tests.runtime.training.generated.layers import (
     EXPERTS,
-    INNER,
     STATELESS,
     WIDTH,
     Experts,
@@ -257,12 +256,12 @@ class Momentum(Mlp):
     """Has a frozen copy of a layer, which follows it in each forward pass."""
 
     def add_parts(self) -> None:
-        self.slow = nn.Linear(WIDTH, INNER).requires_grad_(False)
+        self.slow = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
 
     def mixed(self, hidden: Tensor) -> Tensor:
         if self.training:
-            self.slow.bias.data = 0.7 * self.slow.bias.data + 0.3 * self.up.bias.data
-        return hidden + 0.3 * self.slow(hidden)[..., :WIDTH]
+            self.slow.bias.data = 0.7 * self.slow.bias.data + 0.3 * self.down.bias.data
+        return hidden + 0.3 * self.slow(hidden)
 
 
 class FirstBatch(Watching):

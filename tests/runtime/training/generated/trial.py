@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shutil
 import tempfile
@@ -115,7 +116,7 @@ def _depends_on_cutting(job: Job) -> bool:
         or job.precision != "fp32"
         or job.compression != "none"
         or ("batch_norm" in job.layers and job.workers * job.accumulate > 1)
-        or (job.strategy in LOCAL and job.layers & {"tally", "tally_in_dict"})
+        or (job.strategy in LOCAL and job.layers & {"tally", "tally_in_dict", "observed"})
     )
 
 
@@ -219,6 +220,7 @@ def _differences(
             told.append(f"'{name}' is missing, or has another shape")
             continue
         off, change = _distance(found.weights[name], tensor), _distance(first[name], tensor)
+        change = change if math.isfinite(change) else 0.0  # an observer begins at infinity
         allowed = SHARE * change + ROUNDING * float(tensor.double().norm())
         if not off <= allowed + NUDGE_FACTOR * _distance(nudged.weights[name], tensor):
             told.append(f"'{name}' is {off:.3g} off, and has changed by {change:.3g}")
