@@ -239,7 +239,7 @@ def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duti
     taken = {worker for worker in ranks.values() if worker is not None}
     left = [one for one in processes if one.worker not in taken]
     wanted = sum(1 for m in generation.spares if m.node == own.name and own.holds(m))
-    waiting = [one.worker for one in left if one.told == 0 and one.usable]
+    waiting = [one.worker for one in sorted(left, key=_worth) if one.told == 0 and one.usable]
     spares: tuple[int | None, ...] = (*waiting, *[None] * wanted)[: max(0, min(wanted, room))]
     return Duties(
         ranks=ranks,
