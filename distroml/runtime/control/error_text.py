@@ -6,13 +6,17 @@ text cannot be encoded.
 
 from __future__ import annotations
 
+import os
 import traceback
+from pathlib import Path
+from types import TracebackType
 
 from distroml.runtime.control.masking import OWN_SECRETS
 from distroml.runtime.control.user_code import library_folders
 
 MAX_TRACEBACK_BYTES = 8 * 1024
 MAX_ERROR_BYTES = 2 * 1024
+_PACKAGE = os.path.join(Path(__file__).parents[2], "")
 
 
 def summary_of(error: BaseException) -> str:
@@ -23,18 +27,26 @@ def summary_of(error: BaseException) -> str:
 
 
 def printed(error: BaseException) -> str:
-    """What Python prints for an error that nobody catches."""
-    return summary_of(error) if isinstance(error, SystemExit) else traceback_of(error)
+    """What Python prints for an error that nobody catches.
+
+    It begins where the user's code does, as a script's would. Our frames would push what that code printed out of a log's last lines.
+    """
+    if isinstance(error, SystemExit):
+        return summary_of(error)
+    theirs, first = (*library_folders(), _PACKAGE, "<"), error.__traceback__
+    while first is not None and first.tb_frame.f_code.co_filename.startswith(theirs):
+        first = first.tb_next
+    return traceback_of(error, first)
 
 
-def traceback_of(error: BaseException) -> str:
+def traceback_of(error: BaseException, first: TracebackType | None = None) -> str:
     """Traceback of an error, cut to its last ``MAX_TRACEBACK_BYTES``. For a ``SystemExit``, only the line that it came
     from.
     """
     if isinstance(error, SystemExit):
         return "".join(traceback.format_list(_own_frames(error)[-1:]))
     try:
-        text = "".join(traceback.format_exception(error))
+        text = "".join(traceback.format_exception(type(error), error, first or error.__traceback__))
     except Exception:  # the error has a malformed cause, note or attribute
         text = "".join(traceback.format_tb(error.__traceback__)) + summary_of(error)
     told = _text_of(error)
