@@ -108,7 +108,7 @@ def test_an_older_snapshot_changes_nothing() -> None:
     assert set(log.replica.state.jobs) == {"x", "y"}
 
 
-@pytest.mark.parametrize("blob", [b"", b"\xc0", b"\x82\xa6format\x09\xa5state\x80"])
+@pytest.mark.parametrize("blob", [b"", b"\xc0", b"\x82\xa6format\x7f\xa5state\x80"])
 def test_a_snapshot_that_cannot_be_read_changes_nothing(blob: bytes) -> None:
     log = Log()
     log(submit("x"))
