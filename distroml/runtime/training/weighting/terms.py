@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from ctypes import c_int64
 from enum import IntEnum
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 from torch.autograd.graph import Node
 
 from distroml.runtime.training.torch_compat import saved_by
 
 MAX_DEPTH = 4
-"""How many operations before a mean are searched for an earlier one over the samples."""
+"""How many operations before a term are looked at."""
 _MEAN_REDUCTION = 1
 _OF_SCALARS = {
     "Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "NanToNum",
@@ -92,19 +94,22 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
         elif name in _OF_SCALARS:
             waiting += [(one, scaling) for one in reversed(inputs)]
         elif (scalars := _scalars_in(node)) is None:
-            yield None if _is_penalty(node) else _term(node, scaling)
+            yield None if _is_penalty(node) else _term(node, scaling, samples)
         elif name == "Mean" and len(scalars) == samples and _name(inputs[0]) == "Stack":
             yield Term(Kind.MEAN, samples)
         else:
+            scaling = scaling.by("Div", len(scalars)) if name == "Mean" else scaling
             waiting += [(one, scaling) for one in reversed(scalars)]
 
 
-def _term(node: Node, scaling: _Scaling) -> Term:
+def _term(node: Node, scaling: _Scaling, samples: int) -> Term:
+    if (_is_loss(node) or _name(node) == "Mean") and _is_of_one_sample(node, samples):
+        return _sum_term(node, scaling)  # it is one addend of a sum over the samples
     earlier = None if _is_loss(node) else _earlier_reduction(node)
     if earlier is None or not (_is_sum(node) or _name(node) == "Mean"):
         return _single_term(node, scaling)
     if _name(earlier) == "Mean" and _inputs(node) == [earlier]:  # as in x[mask].mean(0).sum()
-        return _term(earlier, scaling)
+        return _term(earlier, scaling, samples)
     term = _single_term(node, scaling)
     elements = _elements(earlier) if _name(earlier) == "Mean" else None
     return term._replace(counted=term.counted * (elements or 1), is_of_samples=False)
@@ -115,17 +120,56 @@ def _single_term(node: Node, scaling: _Scaling) -> Term:
     if name == "Sum" and _name(before := _inputs(node)[0]) == "Div":
         operand = _scalar_operand(before)  # as in (x / count).sum()
         scaling = scaling if operand is None else scaling.by("Div", abs(operand))
-    factor, divisor = scaling
     if _is_sum(node):
-        if divisor is not None:
-            return Term(Kind.DIVIDED, divisor, factor=factor)
-        return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor)
+        return _sum_term(node, scaling)
+    factor, divisor = scaling
     more = 1.0 if divisor is None else divisor  # as in x.mean() / mask.mean()
     if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
         return Term(Kind.TARGETS, float(targets) * more, factor=factor)
     if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
         return Term(Kind.MEAN, count * more, factor=factor)
     return Term(Kind.UNKNOWN, more, is_of_samples=False)
+
+
+def _sum_term(node: Node, scaling: _Scaling) -> Term:
+    factor, divisor = scaling
+    if divisor is None:
+        return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor)
+    # People divide by count.clamp(min=1) or count + 1e-8, so as not to divide by zero.
+    is_empty = divisor <= 1 and _is_masked_out(node)
+    return Term(Kind.DIVIDED, 0.0 if is_empty else divisor, factor=factor)
+
+
+def _before(node: Node) -> Iterator[tuple[Node, int]]:
+    """The operations between ``node`` and the model's last layer, nearest first, each with the number of the output used."""
+    for _ in range(MAX_DEPTH):
+        edges = [(one, output) for one, output in node.next_functions if one is not None]
+        if not edges or _name(edges[0][0]).lower().endswith("mm"):
+            return
+        node = edges[0][0]
+        yield edges[0]
+
+
+def _is_of_one_sample(node: Node, samples: int) -> bool:
+    """Whether it is of ``outputs[i]``, as in a loop over the samples."""
+    for one, output in _before(node):
+        if _name(one) in ("Select", "Unbind") and saved_by(one, "dim") == 0:
+            sizes = saved_by(one, "self_sym_sizes")
+            return output < samples if sizes is None else bool(sizes[0] == samples)
+    return False
+
+
+def _is_masked_out(node: Node) -> bool:
+    """Whether a sum has no elements, or only ones that are ignored or multiplied by zero."""
+    for one in (node, *(before for before, _ in _before(node))):
+        if _name(one) in _CROSS_ENTROPIES and (targets := saved_by(one, "target")) is not None:
+            # Torch shows a negative index without its sign.
+            ignored = c_int64(saved_by(one, "ignore_index")).value
+            if bool((targets == ignored).all()):
+                return True
+        if _name(one) == "Mul" and (mask := _constant_operand(one)) is not None:
+            return not torch.as_tensor(mask).any()
+    return _elements(node) == 0
 
 
 def _name(node: Node) -> str:
@@ -136,14 +180,17 @@ def _inputs(node: Node) -> list[Node]:
     return [one for one, _ in node.next_functions if one is not None]
 
 
-def _scalar_operand(node: Node) -> float | None:
-    """The number without gradient by which a product or quotient scales its other operand."""
+def _constant_operand(node: Node) -> Tensor | float | None:
+    """What a product or quotient scales its other operand by, if that has no gradient."""
     first, *rest = (one for one, _ in node.next_functions)
-    if first is not None and any(rest):
+    if any(rest) if first is not None else _name(node) == "Div":
         return None
-    if first is None and _name(node) == "Div":
-        return None
-    operand = saved_by(node, "other" if first is not None else "self")
+    operand: Tensor | float | None = saved_by(node, "other" if first is not None else "self")
+    return operand
+
+
+def _scalar_operand(node: Node) -> float | None:
+    operand = _constant_operand(node)
     if operand is None or (isinstance(operand, Tensor) and operand.numel() != 1):
         return None
     return float(operand)

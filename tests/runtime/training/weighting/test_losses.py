@@ -34,6 +34,18 @@ def by_sequence(x, y):
     return each(x, y).sum(1) / (y >= 0).sum(1).clamp(min=1)
 
 
+def of_each_sample(x, y):
+    """The means of those that have targets."""
+    pairs = zip(x, y, strict=True)
+    return [functional.cross_entropy(*pair) for pair in pairs if pair[1].max() >= 0] or [
+        0 * x.sum()
+    ]
+
+
+def answered(y):
+    return torch.cat([y[:, :1].clamp(min=0), y[:, 1:]], 1)
+
+
 class Opaque(torch.autograd.Function):
     """As a compiled or fused loss is."""
 
@@ -73,6 +85,9 @@ ONE_MEAN = {
     "by sequence": lambda x, y: by_sequence(x, y).mean(),
     "loop over samples": lambda x, y: sum(by_sequence(x, y).unbind()) / len(x),
     "stack of samples": lambda x, y: torch.stack(by_sequence(x, y).unbind()).mean(),
+    "each sample divided": lambda x, y: sum(one / len(x) for one in of_each_sample(x, answered(y))),
+    "samples times a reciprocal": lambda x, y: 1 / len(x) * sum(of_each_sample(x, answered(y))),
+    "samples with targets": lambda x, y: torch.stack(of_each_sample(x, y)).mean(),
     "samples first": lambda x, y: errors(x, y).mean(0).mean(),
     "weighted tasks": lambda x, y: (x.square().mean((0, 1)) * CLASSES).sum() / CLASSES.sum(),
     "two means": lambda x, y: WEIGHT.sigmoid().mean() + errors(x, y).mean() + x.mean(),
@@ -129,6 +144,19 @@ def test_two_sums_over_two_targets_of_two_samples_are_no_loop_over_the_samples()
         share_of(loss / 2, None, 2, None).divisors
         == share_of(each(x, y).sum() / 2, None, 2, None).divisors
     )
+
+
+@pytest.mark.parametrize(
+    ("total", "counted"),
+    [
+        (lambda x, y: each(x, y).sum(), 0),
+        (lambda x, y: entropy(x, y, reduction="sum"), 0),
+        (lambda x, y: (errors(x, y) * (y >= 0)).sum(), 0),
+        (lambda x, y: (x - 100).relu().sum(), 1),
+    ],
+)
+def test_one_sample_with_a_loss_of_zero_counts_unless_it_has_no_targets(total, counted):
+    assert share_of(total(INPUTS[2:3] @ WEIGHT, PADDED[2:3]) / 1, None, 1, None).counted == counted
 
 
 def test_a_declared_count_is_taken_as_it_is():
