@@ -39,6 +39,8 @@ class Place:
     """Whether a step changes it before ``dist.backward``."""
     changes_late: bool = False
     """Whether a step changes it after ``dist.backward``."""
+    steers: bool = False
+    """Whether further state is derived from it after ``dist.backward``."""
     changes_in_evaluation: bool = False
     """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
     is_reset_late: bool = False
@@ -103,6 +105,7 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
         in_forward=any(one.found.layer is not None for one in early),
         changes_early=bool(early),
         changes_late=bool(late),
+        steers=steers,
         holds_number=is_number(place.value),
     )
     if not steers and _lives_in_one_step(place, changes):

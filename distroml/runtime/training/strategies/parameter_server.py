@@ -43,7 +43,7 @@ class ParameterServer(DecoupledStrategy):
                 "The adapter trains a model, or has an optimizer, beside those of the state.",
                 "Return them from build_model and build_optimizer.",
             )
-        _refuse_resets(state, self.spec.resources.workers)
+        _refuse_partial_sums(state, self.spec.resources.workers)
         self.servers = Servers(state, self.spec, self.adapter.device)
         self.pulled = Pulled(self.spec.distributed.max_staleness)
         self.push_rules = PushRules(
@@ -143,11 +143,15 @@ class ParameterServer(DecoupledStrategy):
         return found
 
 
-def _refuse_resets(state: TrainState, workers: int) -> None:
+def _refuse_partial_sums(state: TrainState, workers: int) -> None:
     places = places_of(state.model)
     for place in places.all.values() if places and workers > 1 else ():
         matters = place.is_shared and place.is_used
-        if matters and place.changes_late and place.rule in (Rule.SUM, Rule.TOTAL):
+        if (
+            matters
+            and (place.changes_late or place.steers)
+            and place.rule in (Rule.SUM, Rule.TOTAL)
+        ):
             raise refusal(
-                f"A step adds to '{place.path}' and changes it after dist.backward, when it has only this worker's share."
+                f"A step adds to '{place.path}' and uses it after dist.backward, when it has only this worker's share."
             )

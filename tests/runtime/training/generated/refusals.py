@@ -121,9 +121,9 @@ REFUSALS = (
         lambda job: "momentum" in job.layers,
     ),
     Refusal(
-        "a sum that is reset, without waiting for the others",
-        "A step adds to 'blocks.*load' and changes it after dist.backward",
-        _under(SERVER, has=lambda job: "expert_load" in job.layers),
+        "a sum that is used, without waiting for the others",
+        "A step adds to 'blocks.*(load|seen)' and uses it after dist.backward",
+        _under(SERVER, has=lambda job: job.layers & {"expert_load", "tally"}),
     ),
     Refusal(
         "a hook on a sliced parameter",
