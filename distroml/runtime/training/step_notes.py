@@ -14,7 +14,7 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.ledger import NO_IDS
-from distroml.runtime.training.weighting.shares import DIVISORS, Share, add_up, sample_of
+from distroml.runtime.training.weighting.shares import DIVISORS, Share, add_up, representative
 
 BUSY = 8
 """A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
@@ -72,7 +72,7 @@ class StepTotals:
     """What ``loss`` is the mean over."""
     adds_up: bool = True
     """Whether weighting the parts by what they counted gives the loss of the whole batch."""
-    sample: Share = Share(0, 0.0)
+    part: Share = Share(0, 0.0)
     """One of the parts."""
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
@@ -124,7 +124,7 @@ def write(
     options: int,
 ) -> None:
     """Pack ``note`` into the bytes of ``row``."""
-    shares, part = note.shares, sample_of(note.shares)
+    shares, part = note.shares, representative(note.shares)
     fixed = Fixed(
         step, note.loss_sum, sum(one.samples for one in shares), flags, waited_s, *note.ids, save_request,
         note.parameters, options, note.data_wait_s, sum(one.counted for one in shares),
@@ -186,6 +186,6 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         samples=samples,
         counted=counted,
         adds_up=all(note.adds_up for note in notes) and add_up(parts, is_first_step=step == 0),
-        sample=sample_of(parts),
+        part=representative(parts),
     )
     return totals, [note.samples for note in notes]

@@ -133,7 +133,7 @@ class DecoupledTraining(Training):
             stop,
             batch.data_wait_s,
             totals.counted,
-            totals.sample,
+            totals.part,
         )
 
     def _end(self, tentative: Tentative) -> None:

@@ -156,14 +156,14 @@ def _ignored_in(batch: Any) -> Iterator[int]:
 # --- several parts -------------------------------------------------------------------------------------------------
 
 
-def sample_of(shares: Sequence[Share]) -> Share:
+def representative(shares: Sequence[Share]) -> Share:
     """One of these parts, with which those of other shards can be compared."""
     return max(shares, key=lambda one: (one.counted > 0, max(one.divisors) > 0))
 
 
 def add_up(shares: Sequence[Share], *, is_first_step: bool) -> bool:
     """Whether these parts of one batch, weighted by what they counted, give the loss of the whole."""
-    first = sample_of(shares)
+    first = representative(shares)
     others = (one for one in shares if one != first and (one.counted or max(one.divisors) > 0))
     return not first.counted or all(_match(first, one, is_first_step) for one in others)
 
