@@ -210,7 +210,8 @@ def _lives_in_one_step(place: Place, changes: Sequence[Change]) -> bool:
 def _resets(change: Change) -> bool:
     found, key, _ = change
     new = (found.early | found.late)[key]
-    is_new = new.needs is not Needs.VALUES and key not in sources(new.uses)
+    is_drawn = new.over is Over.OTHER and key not in {*found.late, *found.used}
+    is_new = (new.needs is not Needs.VALUES or is_drawn) and key not in sources(new.uses)
     return is_new and key not in found.conditional | found.after_return
 
 

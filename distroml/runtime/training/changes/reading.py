@@ -473,7 +473,7 @@ class _Reader:
             return target
         if arguments and (name.endswith("_") or name in _OF_COLLECTIONS or name == "add"):
             old = arguments[0]
-            if (new := _collection_after(plain, arguments, named)) is not None:
+            if (new := _collection_after(plain, nodes, arguments, named)) is not None:
                 self._change(nodes[0], old, new)
                 return Term()  # so a lambda that does this as a hook leaves the outputs alone
             if plain in ("copy", "fill", "zero"):
@@ -514,7 +514,9 @@ class _Reader:
         return is_own or has_state or not source.is_library(function)
 
 
-def _collection_after(name: str, arguments: list[Term], named: dict[str, Term]) -> Term | None:
+def _collection_after(
+    name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
+) -> Term | None:
     """What a method that returns nothing makes of the collection in the first argument; None for any other call."""
     old, *given = [*arguments, *named.values()]
     if name == "clear":
@@ -522,7 +524,10 @@ def _collection_after(name: str, arguments: list[Term], named: dict[str, Term]) 
     if name == "setitem" and len(given) == 2:
         return terms.indexed(old, *given)
     if name == "update" and type(old.thing) is dict:
-        has_fixed_keys = len(arguments) == 1
+        has_fixed_keys = all(
+            isinstance(one, ast.Dict) and all(isinstance(key, ast.Constant) for key in one.keys)
+            for one in nodes[1:]
+        )
         new = terms.opaque(given)
         return terms.indexed(old, Term(), new) if has_fixed_keys else terms.opaque([old, new])
     is_added = name == "add" and isinstance(old.thing, set)

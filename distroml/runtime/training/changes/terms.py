@@ -182,6 +182,8 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
     if not everything:
         return Term()
     first, rest = everything[0], everything[1:]
+    if name in ("tuple", "list") and isinstance(first.thing, range):
+        return first
     if name in VIEWS:
         return replace(first, thing=UNKNOWN)
     if name in _COPIES:
@@ -189,6 +191,8 @@ def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Ter
     if name in ("t", "T", "mT", "transpose"):
         return replace(first, thing=UNKNOWN, is_transposed=True)
     if name == "range":
+        if rest and isinstance(first.thing, int) and first.thing > 0 and len(rest) == 1:
+            return Term(thing=range(1, 2))  # as dimensions: not the samples'
         return COUNT if first.over is Over.SUM else Term(min(first.needs, Needs.SHAPE))
     if name in _SHAPED:
         return Term(min(opaque(everything).needs, Needs.SHAPE))
@@ -253,7 +257,7 @@ def _reduction(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) 
 
 def _has_batch(dimension: object) -> bool:
     """Whether the first dimension may be among these."""
-    if isinstance(dimension, tuple):
+    if isinstance(dimension, (tuple, range)):
         return 0 in dimension
     return not isinstance(dimension, int) or dimension == 0
 

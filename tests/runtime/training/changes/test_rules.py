@@ -24,6 +24,7 @@ class Layer(nn.Module):
         self.register_buffer("real", torch.zeros(4))
         self.register_buffer("whole", torch.zeros(4, dtype=torch.int64))
         self.number, self.tensor, self.nothing, self.items, self.decay = 0, torch.zeros(4), None, [], 0.9
+        self.terms = dict()
 
     def reset(self):
         self.whole.zero_()
@@ -112,6 +113,10 @@ def places_in(
             "local",
         ),
         ("self.auxiliary = x.mean()", "local"),
+        ("self.terms.update({'a': x.mean()}, b=x.std())\ny = y + self.terms['a']", "local"),
+        ("self.terms.update({ids: x.mean()})\ny = y + self.terms['a']", "unknown"),
+        ("if ids == 'norm':\n    self.nothing = x.mean(tuple(range(1, x.ndim)))", "local"),
+        ("if ids == 'norm':\n    self.nothing = x.mean(tuple(range(0, x.ndim)))", "unknown"),
     ],
 )
 def test_the_rule_of_what_a_layer_does(tmp_path: Path, code: str, rule: str) -> None:
@@ -149,6 +154,7 @@ FORGET = "for layer in state.model:\n    if isinstance(layer, Layer):\n        l
     ("code", "rule"),
     [
         ({"before": "state.model[0].nothing = torch.zeros(len(batch[0]), 4)"}, "local"),
+        ({"before": "state.model[0].nothing = torch.randn(len(batch[0]), 4)"}, "local"),
         ({"before": FORGET}, "local"),
         ({"after": FORGET}, "local"),
         ({"forward": "self.items.append(x)", "before": "state.model[0].items.clear()"}, "local"),
