@@ -110,9 +110,8 @@ def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
 
 def _is_empty(term: Term, samples: int) -> bool:
     """For a loss of zero. People divide by ``count.clamp(min=1)`` or ``count + 1e-8``, so as not to divide by zero."""
-    return term.counted == 0 or (
-        term.kind is Kind.DIVIDED and term.counted <= 1 and term.counted != samples
-    )
+    is_guarded = term.kind is Kind.DIVIDED and term.counted <= 1 and term.counted != samples
+    return term.counted == 0 or term.is_masked_out or is_guarded
 
 
 def _main_term(terms: Sequence[Term]) -> Term | None:
@@ -124,7 +123,8 @@ def _main_term(terms: Sequence[Term]) -> Term | None:
         # One may be over the same tokens and all classes, as in label smoothing.
         least = min(terms, key=lambda term: term.counted)
         return None if any(term.counted % (least.counted or math.inf) for term in terms) else least
-    return first if first.kind is Kind.MEAN and first.is_of_samples and len(terms) == 1 else None
+    is_one_mean = all(one[:3] == (Kind.MEAN, first.counted, True) for one in terms)
+    return first if is_one_mean else None
 
 
 def _divisors(terms: Sequence[Term]) -> tuple[float, ...]:

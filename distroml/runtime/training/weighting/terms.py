@@ -31,6 +31,7 @@ _OF_PENALTIES = _OF_SCALARS | {
 _CROSS_ENTROPIES = {"NllLoss", "NllLoss2D"}
 _ELEMENTWISE_LOSSES = {
     "MseLoss", "SmoothL1Loss", "HuberLoss", "BinaryCrossEntropy", "BinaryCrossEntropyWithLogits", "SoftMarginLoss",
+    "MultiMarginLoss", "MultilabelMarginLoss",
 }  # fmt: skip
 
 
@@ -54,6 +55,8 @@ class Term(NamedTuple):
     """False: the samples were reduced earlier, so ``counted`` is of something else, such as features or tasks."""
     factor: float = 1.0
     """By which the user's code has multiplied it."""
+    is_masked_out: bool = False
+    """Whether it is a sum of nothing that was divided by 1 or less."""
 
 
 class _Scaling(NamedTuple):
@@ -135,9 +138,8 @@ def _sum_term(node: Node, scaling: _Scaling) -> Term:
     factor, divisor = scaling
     if divisor is None:
         return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor)
-    # People divide by count.clamp(min=1) or count + 1e-8, so as not to divide by zero.
-    is_empty = divisor <= 1 and _is_masked_out(node)
-    return Term(Kind.DIVIDED, 0.0 if is_empty else divisor, factor=factor)
+    is_masked_out = divisor <= 1 and _is_masked_out(node)
+    return Term(Kind.DIVIDED, divisor, factor=factor, is_masked_out=is_masked_out)
 
 
 def _before(node: Node) -> Iterator[tuple[Node, int]]:

@@ -77,6 +77,8 @@ ONE_MEAN = {
     "nanmean": lambda x, y: each(x, y).masked_fill(y < 0, torch.nan).nanmean(),
     "divided first": lambda x, y: (each(x, y) / (y >= 0).sum()).sum(),
     "chosen, in two steps": lambda x, y: x[y >= 0].square().mean(0).sum(),
+    "margin": lambda x, y: functional.multi_margin_loss(x[y >= 0], y[y >= 0]),
+    "chosen twice": lambda x, y: errors(x, y)[y >= 0].mean() + 0.5 * each(x, y)[y >= 0].mean(),
     "chosen": lambda x, y: errors(x, y)[y >= 0].mean(),
     "chosen for torch's loss": lambda x, y: functional.mse_loss(x[y >= 0][:, 0], y[y >= 0].float()),
     "NaN made zero": lambda x, y: entropy(x, y).nan_to_num(),
@@ -133,6 +135,14 @@ def test_what_cannot_be_read_is_refused_only_where_counts_differ(name):
     assert not add_up(shares, is_first_step=False)
     if name != "second term over other targets":
         assert_adds_up(UNCLEAR[name], FULL)
+
+
+def test_a_chunk_without_targets_has_the_count_of_its_part():
+    x, y = INPUTS[1:2] @ WEIGHT, PADDED[1:2]
+    loss = entropy(x[:, :3], y[:, :3], reduction="sum") + entropy(
+        x[:, 3:], y[:, 3:], reduction="sum"
+    )
+    assert share_of(loss / 1, None, 2, None).divisors[2:4] == (1, 1)
 
 
 def test_two_sums_over_two_targets_of_two_samples_are_no_loop_over_the_samples():
