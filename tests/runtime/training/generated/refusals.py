@@ -92,7 +92,7 @@ REFUSALS = (
     ),
     Refusal(
         "an own optimizer that is not elementwise, in slices",
-        "The state of the optimizer .* cannot be sharded: .* slice|DeclaredRows needs whole rows",
+        "The state of the optimizer .* cannot be sharded: .* (slice|cannot be cut)|DeclaredRows needs whole rows",
         _under("tensor", "hybrid", has=lambda job: job.optimizer in NOT_ELEMENTWISE),
     ),
     Refusal(
