@@ -163,6 +163,8 @@ def representative(shares: Sequence[Share]) -> Share:
 
 def add_up(shares: Sequence[Share], *, is_first_step: bool) -> bool:
     """Whether these parts of one batch, weighted by what they counted, give the loss of the whole."""
+    if shares.count(shares[0]) == len(shares):
+        return True
     first = representative(shares)
     others = (one for one in shares if one != first and (one.counted or max(one.divisors) > 0))
     return not first.counted or all(_match(first, one, is_first_step) for one in others)

@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 from ctypes import c_int64
 from enum import IntEnum
+from functools import lru_cache
 from typing import NamedTuple
 
 import torch
@@ -20,6 +21,7 @@ from distroml.runtime.training.torch_compat import saved_by
 
 MAX_DEPTH = 4
 """How many operations before a term are looked at."""
+MAX_OPERATIONS = 256
 _MEAN_REDUCTION = 1
 _OF_SCALARS = {
     "Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "NanToNum",
@@ -73,7 +75,10 @@ class _Scaling(NamedTuple):
 
 def terms_of(loss: Tensor, samples: int) -> list[Term] | None:
     """The terms that depend on the batch; None if all of the loss is multiplied by zero, or is a constant."""
-    found = list(_walk(loss.grad_fn, samples)) if loss.grad_fn else []
+    root = loss.grad_fn
+    if root is not None and _is_loss(root) and not _is_of_one_sample(root, samples):
+        return [_single_term(root, _Scaling())]  # the usual case, in each step
+    found = list(_walk(root, samples)) if root else []
     return [term for term in found if term is not None] if found else None
 
 
@@ -175,7 +180,13 @@ def _is_masked_out(node: Node) -> bool:
 
 
 def _name(node: Node) -> str:
-    return node.name().rpartition("::")[2].partition("Backward")[0]
+    return _operation(type(node))
+
+
+@lru_cache(MAX_OPERATIONS)
+def _operation(kind: type[Node]) -> str:
+    """Torch has a class of nodes for each operation, such as ``MeanBackward0``."""
+    return kind.__name__.partition("Backward")[0]
 
 
 def _inputs(node: Node) -> list[Node]:
