@@ -10,12 +10,18 @@ from torch import Tensor, nn
 from distroml.runtime.training.changes import rules
 from distroml.runtime.training.changes.places import places_of
 from distroml.runtime.training.changes.rules import Rule
-from distroml.runtime.training.changes.shared import shared_of
+from distroml.runtime.training.changes.shared import Shared, shared_of
 from distroml.runtime.training.decoupled.reports import in_shard_order
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.pieces.transfer import gather_values
 
 _WITHOUT_MEAN = (Rule.SUM, Rule.TOTAL, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
+
+
+def _lacks_rule(shared: Shared) -> bool:
+    """Whether it is a buffer of integers or booleans, which has no mean to fall back on."""
+    is_whole = not (shared.first.is_floating_point() or shared.first.is_complex())
+    return shared.rule is Rule.UNKNOWN and shared.place.is_buffer and is_whole
 
 
 class Counts:
@@ -25,7 +31,9 @@ class Counts:
         places = places_of(model)
         found = shared_of(dict(model.named_modules()), places) if places and places.all else ()
         self._all = [
-            one for one in found if one.rule in _WITHOUT_MEAN and not one.place.changes_late
+            one
+            for one in found
+            if (one.rule in _WITHOUT_MEAN or _lacks_rule(one)) and not one.place.changes_late
         ]
         self._starts = self._now()
         self._ends: dict[int, list[Tensor]] = {}
@@ -47,6 +55,9 @@ class Counts:
         told = [ends for ends, count in zip(told, samples, strict=True) if count]
         for one, start, ends in zip(self._all, self._starts, zip(*told, strict=True), strict=True):
             rows = torch.frombuffer(bytearray().join(ends), dtype=start.dtype).view(len(ends), -1)
+            if _lacks_rule(one):  # refused unless all agree
+                self._merged.append(one.merged(start, rows, torch.empty(0)))
+                continue
             # Over several steps workers may well set the same element.
             merged = rules.merged(one.rule, start, rows, torch.empty(0))
             self._merged.append(rules.last_set(rows, start) if merged is None else merged)

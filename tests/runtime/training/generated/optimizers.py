@@ -192,6 +192,10 @@ class Factored(Descent):
         return 0.3 * gradient / state["columns"].sqrt()
 
 
+# Once a process has made an SGD, torch runs the hooks of its subclasses twice. So all processes make one.
+optim.SGD([torch.zeros(1)])
+
+
 class Centralized(optim.SGD):
     """One of torch's, with a step of its own."""
 
