@@ -21,7 +21,7 @@ _WITHOUT_MEAN = (Rule.SUM, Rule.TOTAL, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
 def _lacks_rule(shared: Shared) -> bool:
     """Whether it is a buffer of integers or booleans, which has no mean to fall back on."""
     is_whole = not (shared.first.is_floating_point() or shared.first.is_complex())
-    return shared.rule is Rule.UNKNOWN and shared.place.is_buffer and is_whole
+    return shared.rule in (Rule.UNKNOWN, Rule.UNFIT) and shared.place.is_buffer and is_whole
 
 
 class Counts:
@@ -56,7 +56,7 @@ class Counts:
         for one, start, ends in zip(self._all, self._starts, zip(*told, strict=True), strict=True):
             rows = torch.frombuffer(bytearray().join(ends), dtype=start.dtype).view(len(ends), -1)
             if _lacks_rule(one):  # refused unless all agree
-                self._merged.append(one.merged(start, rows, torch.empty(0)))
+                self._merged.append(one.merged(rows[0], rows, torch.empty(0)))
                 continue
             # Over several steps workers may well set the same element.
             merged = rules.merged(one.rule, start, rows, torch.empty(0))
