@@ -181,7 +181,9 @@ def _match(one: Share, other: Share, is_first_step: bool) -> bool:
     # A term over pairs of samples, say, must not end a long run at the short last batch of an epoch.
     if m != n and not is_first_step:
         return True
-    ratios = ((1, 1), (m, n), (m * m, n * n), (m * (m - 1), n * (n - 1)))
+    ratios = [(1, 1), (m, n), (m * m, n * n)]
+    if m > 1 and n > 1:
+        ratios.append((m * (m - 1), n * (n - 1)))
     return all(
         _ABSENT in (a, b) or any(_in_ratio(a, b, *ratio) for ratio in ratios) for a, b in pairs
     )

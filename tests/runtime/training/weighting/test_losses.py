@@ -137,6 +137,12 @@ def test_what_cannot_be_read_is_refused_only_where_counts_differ(name):
         assert_adds_up(UNCLEAR[name], FULL)
 
 
+def test_parts_of_one_sample_are_compared_too():
+    losses = [UNCLEAR["opaque"](INPUTS[[at]] @ WEIGHT, PADDED[[at]]) for at in (4, 5)]
+    shares = [share_of(loss, None, 1, PADDED[at]) for loss, at in zip(losses, (4, 5), strict=True)]
+    assert not add_up(shares, is_first_step=False)
+
+
 def test_a_chunk_without_targets_has_the_count_of_its_part():
     x, y = INPUTS[1:2] @ WEIGHT, PADDED[1:2]
     loss = entropy(x[:, :3], y[:, :3], reduction="sum") + entropy(
