@@ -10,7 +10,6 @@ import math
 from collections.abc import Iterator
 from ctypes import c_int64
 from enum import IntEnum
-from functools import lru_cache
 from typing import NamedTuple
 
 import torch
@@ -21,7 +20,6 @@ from distroml.runtime.training.torch_compat import saved_by
 
 MAX_DEPTH = 4
 """How many operations before a term are looked at."""
-MAX_OPERATIONS = 256
 _MEAN_REDUCTION = 1
 _OF_SCALARS = {
     "Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "NanToNum",
@@ -180,13 +178,8 @@ def _is_masked_out(node: Node) -> bool:
 
 
 def _name(node: Node) -> str:
-    return _operation(type(node))
-
-
-@lru_cache(MAX_OPERATIONS)
-def _operation(kind: type[Node]) -> str:
-    """Torch has a class of nodes for each operation, such as ``MeanBackward0``."""
-    return kind.__name__.partition("Backward")[0]
+    """Of its operation. Torch has a class of nodes for each, such as ``MeanBackward0``."""
+    return type(node).__name__.partition("Backward")[0]
 
 
 def _inputs(node: Node) -> list[Node]:
