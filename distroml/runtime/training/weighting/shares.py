@@ -103,7 +103,10 @@ def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
         ]
     main = _main_term(terms)
     counted, factor = (float(samples), 1.0) if main is None else (main.counted, main.factor)
-    is_safe = math.isfinite(value) or all(term.kind is Kind.TARGETS for term in terms)
+    # These are NaN without targets, but their gradients are zeros, which an optimizer treats differently from none.
+    is_safe = math.isfinite(value) or all(
+        one.kind is Kind.TARGETS or (one.kind is Kind.MEAN and one.is_masked_out) for one in terms
+    )
     is_void = counted == 0 and not is_safe
     return Share(samples, counted, _divisors(terms), factor, is_void, _remark(terms, main))
 

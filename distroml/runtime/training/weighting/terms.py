@@ -56,7 +56,7 @@ class Term(NamedTuple):
     factor: float = 1.0
     """By which the user's code has multiplied it."""
     is_masked_out: bool = False
-    """Whether it is a sum of nothing that was divided by 1 or less."""
+    """Whether it is a mean of no elements, or a sum of nothing that was divided by 1 or less."""
 
 
 class _Scaling(NamedTuple):
@@ -133,7 +133,7 @@ def _single_term(node: Node, scaling: _Scaling) -> Term:
     if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
         return Term(Kind.TARGETS, float(targets) * more, factor=factor)
     if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
-        return Term(Kind.MEAN, count * more, factor=factor)
+        return Term(Kind.MEAN, count * more, factor=factor, is_masked_out=not count)
     return Term(Kind.UNKNOWN, more, is_of_samples=False)
 
 

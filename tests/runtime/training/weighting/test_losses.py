@@ -137,6 +137,14 @@ def test_what_cannot_be_read_is_refused_only_where_counts_differ(name):
         assert_adds_up(UNCLEAR[name], FULL)
 
 
+@pytest.mark.parametrize(
+    ("name", "is_void"), [("cross-entropy", False), ("chosen", False), ("sum by count", True)]
+)
+def test_a_part_without_targets_gives_zeros_unless_it_divides_by_zero(name, is_void):
+    _, (_, share), *_ = parts(ONE_MEAN[name], PADDED)
+    assert (share.counted, share.is_void) == (0, is_void)
+
+
 def test_parts_of_one_sample_are_compared_too():
     losses = [UNCLEAR["opaque"](INPUTS[[at]] @ WEIGHT, PADDED[[at]]) for at in (4, 5)]
     shares = [share_of(loss, None, 1, PADDED[at]) for loss, at in zip(losses, (4, 5), strict=True)]
