@@ -21,6 +21,8 @@ from distroml.runtime.training.changes.shared import Shared, shared_of
 from distroml.runtime.training.changes.source import is_torch
 from distroml.runtime.training.torch_compat import buffer_table
 
+_ADDING_UP = (Rule.SUM, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
+
 
 class RunningStatistics:
     """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
@@ -141,12 +143,15 @@ class RunningStatistics:
             target[at : at + one.nbytes].copy_(values.view(torch.uint8))
             at += one.nbytes
 
-    def combine(self, packed: Tensor, samples: Sequence[float]) -> None:
+    def combine(
+        self, packed: Tensor, samples: Sequence[float], *, of_several_steps: bool = False
+    ) -> None:
         """Merge the shards' values.
 
         Args:
             packed: uint8 of shape [shards, size_bytes], in shard order.
             samples: of each shard.
+            of_several_steps: a shard without samples in the last one may have added to sums before.
 
         Raises:
             DistroMLError: no rule covers one of them; names it.
@@ -155,10 +160,15 @@ class RunningStatistics:
             return
         holders = [shard for shard, count in enumerate(samples) if count > 0]
         shares = _shares([samples[shard] for shard in holders])
-        packed, at, self._parts = packed[holders], 0, []
+        held, at, self._parts = packed[holders], 0, []
         for one in self._shared:
+            rows = held
+            if of_several_steps and one.rule in _ADDING_UP:
+                rows = packed
+            elif of_several_steps and one.rule is Rule.ONCE:
+                rows = held[:1]  # a shard that has sat a step out has not counted it
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
-            part = packed[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
+            part = rows[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
             values = self._merged(one, part.view(one.first.dtype), shares)
             if one.rule is Rule.UNKNOWN and len(holders) > 1 and self._shared is self._remembered:
                 self._tell_if_changed(one, part[0], self._before[at : at + one.nbytes])

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from distroml.runtime.training import arithmetic
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.changes.places import places_of
@@ -184,6 +185,8 @@ class ServerTraining(DecoupledTraining):
         """The model gets their mean. A checkpoint or a failure must not change what each worker goes on with."""
         packed = torch.frombuffer(bytearray().join(last.statistics), dtype=torch.uint8)
         rows = packed.view(len(last.statistics), -1)
-        self._statistics.combine(rows, [float(one.samples) for one in last.shards])
+        samples = [float(one.samples) for one in last.shards]
+        of_steps = self._staleness > 0 and not arithmetic.is_first()
+        self._statistics.combine(rows, samples, of_several_steps=of_steps)
         kept = None if self._averages_statistics else torch.cat([rows, self._start])
         self.strategy.pulled.statistics = kept

@@ -46,6 +46,18 @@ def test_a_difference_is_found_and_shrunk_to_its_cause(
     assert verdict.job == Job(traits=("scaling_hook",))
 
 
+@pytest.mark.slow
+def test_a_stale_worker_without_samples_in_the_last_step_keeps_its_counts(agent: AgentStub) -> None:
+    job = Job(
+        strategy="parameter_server",
+        options={"max_staleness": 1},
+        blocks=("samples_seen",),
+        samples=13,
+    )
+    verdict = try_job(agent, job)
+    assert verdict.outcome == "right", told(verdict)
+
+
 def test_a_refusal_counts_only_for_a_job_that_has_the_part() -> None:
     error = "DistroMLError: The gradient of 'tokens.weight' is sparse, so it cannot be sharded."
     sparse = Job(strategy="fsdp", traits=("sparse",))
