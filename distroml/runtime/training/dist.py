@@ -44,7 +44,7 @@ from distroml.runtime.training.step_notes import ShardNote, StepTotals
 from distroml.runtime.training.step_rules import GradientExchange, StepRules
 from distroml.runtime.training.step_start import StepStart
 from distroml.runtime.training.weighting.shares import OF_A_SUM, Share, by_samples, share_of
-from distroml.runtime.training.weighting.units import Weights
+from distroml.runtime.training.weighting.units import Weights, has_parts
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
@@ -77,6 +77,7 @@ class Dist(Exchanges):
     _watch: OptimizerWatch
     _gradients: KeptGradients
     _rules: StepRules
+    _has_parts: bool
     _is_attached = False
     """Whether there is a model to train, to which the fields above belong."""
     rounds_alike = True
@@ -151,6 +152,7 @@ class Dist(Exchanges):
         if self.shards.count > 1:
             step_checks.refuse_sync_batch_norm(state.model)
         self.least_samples = least_samples
+        self._has_parts = has_parts(spec, self.shards)
         self._update_seed = spec.seed if spec.entrypoint else None
         self._may_shrink = spec.resources.fewest < spec.resources.workers
         self._trained = TrainedParameters({"": state.model, **(also or {})})
@@ -231,7 +233,7 @@ class Dist(Exchanges):
             raise ShardDone
         totals = self._read_notes(rows)
         excess = self._weights.excess(step.calls - 1, totals.counted, totals.samples)
-        self._rules.normalize(self._trained.all, 1.0 if self._sync is None else excess)
+        self._rules.normalize(self._trained.all, excess if self._has_parts else 1.0)
         self._remark_on(share, excess)
         if self._scale is not None:
             self._rules.scale_down(self._trained.all, self._scale)
@@ -400,7 +402,8 @@ class Dist(Exchanges):
         packed, call = self._notes.packed, max(0, step.calls - 1)
         if self._weights.lacks_unit(call):
             self._agree_on_unit(share)
-        weight = self._weights.unit(call).as_samples(share.counted) / self.batch_samples
+        as_samples = self._weights.unit(call).as_samples(share.counted)
+        weight = (as_samples if self._has_parts else self.samples) / self.batch_samples
         if self._sync is None:
             if loss is not None and not (self.samples and share.is_void):
                 loss.backward()
@@ -427,7 +430,7 @@ class Dist(Exchanges):
         """Say once what was assumed of the loss, where it makes a difference."""
         matters = excess != 1 or share.remark == OF_A_SUM
         is_new = share.remark and share.remark not in self._remarks
-        if is_new and matters and self.rank == 0 and self._sync is not None:
+        if is_new and matters and self.rank == 0 and self._has_parts:
             self._remarks.add(share.remark)
             say(share.remark)
 

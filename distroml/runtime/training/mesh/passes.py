@@ -38,7 +38,7 @@ from distroml.runtime.training.step import parts_in, seed_part
 from distroml.runtime.training.step_checks import check_loss
 from distroml.runtime.training.step_start import StepStart
 from distroml.runtime.training.weighting.shares import Share, declared_by, share_of
-from distroml.runtime.training.weighting.units import Unit, first_unit
+from distroml.runtime.training.weighting.units import Unit, first_unit, has_parts
 
 
 @dataclass
@@ -104,8 +104,9 @@ class Passes:
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
         self._shards = shards
-        self._unit = Unit(*dist.count_units[0]) if dist.count_units else None
-        """None: not known yet; parts are weighted by samples."""
+        self._weighs = has_parts(adapter.spec, dist.shards) and not arithmetic.is_first()
+        self._unit = Unit(*dist.count_units[0]) if self._weighs and dist.count_units else None
+        """None: parts are weighted by samples."""
         self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
 
     def check(self) -> None:
@@ -129,7 +130,7 @@ class Passes:
             CollectiveBroken: a rank is gone.
         """
         reports = self._run(wants_outputs)
-        if self._unit is None and not arithmetic.is_first() and self._needs_unit(reports):
+        if self._weighs and self._unit is None and self._needs_unit(reports):
             self._sums.close()
             self._changed.clear()
             reports = self._run(wants_outputs)

@@ -16,6 +16,7 @@ from distroml.runtime.training import arithmetic
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.weighting.shares import Share
+from distroml.spec import JobSpec
 
 MAX_EXCESS = 8.0
 """Beyond this factor the unit is changed, so that gradients keep a size that half precision can hold."""
@@ -45,6 +46,11 @@ class Unit(NamedTuple):
         """The unit for the steps that follow such a batch."""
         fits = 1 / MAX_EXCESS <= self.excess(counted, samples) <= MAX_EXCESS
         return self if fits else Unit(samples, counted)
+
+
+def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:
+    """Whether batches are cut. If not, there is nothing to weight, and rounding stays that of a plain loop."""
+    return shards.count > 1 or spec.hyperparameters.accumulate > 1
 
 
 def first_unit(share: Share, group: RankGroup, shards: LogicalShards) -> Unit:

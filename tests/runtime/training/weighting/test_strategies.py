@@ -120,8 +120,9 @@ def test_terms_with_different_counts_need_a_declaration(strategy):
         trained(Unclear, strategy, steps=1)
 
 
-def test_one_worker_without_parts_is_a_plain_loop():
-    found, (model, _) = trained(Unclear, accumulate=1, workers=1), plain(Unclear)
+@pytest.mark.parametrize("strategy", ["data_parallel", "fsdp", "pipeline"])
+def test_one_worker_without_parts_is_a_plain_loop(strategy):
+    found, (model, _) = trained(Unclear, strategy, 1, workers=1), plain(Unclear)
     assert torch.equal(found.state.tensors["model.1.weight"], model[1].weight)
 
 
