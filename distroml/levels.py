@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
-NEWEST: Final = 9
+NEWEST: Final = 10
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -42,6 +42,7 @@ BROUGHT: Final[dict[int, str]] = {
     8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
     "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
     9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
+    10: "changes of voters, backups, labels of nodes and selectors, hosts that are set aside, and notices with a deadline",
 }
 
 COMMANDS: Final[dict[str, int]] = {
