@@ -57,7 +57,9 @@ class LocalNode:
         """This node's own part of the store ``local``."""
         self.log_path = directory / f"{name}.log"
         self.url = f"{scheme}://{http}"
-        self._arguments, self._module = arguments, module
+        self.arguments = arguments
+        """Its flags at the next start."""
+        self._module = module
         self._environ: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -80,7 +82,7 @@ class LocalNode:
         if self.running:
             raise RuntimeError(f"node {self.name} runs already")
         self._environ = environ or self._environ
-        command = [sys.executable, "-m", self._module, *self._arguments]
+        command = [sys.executable, "-m", self._module, *self.arguments]
         with self.log_path.open("ab") as log:
             self._process = _launch(command, log.fileno(), self._environ)
 
@@ -163,7 +165,7 @@ class LocalCluster:
         token_file, arguments = directory / "admin-token", list(arguments)
         self.token = _admin_token(token_file) if auth else ""
         self.ca_file = _authority(directory / "pki", arguments) if tls else None
-        self._environ = {**os.environ, "OMP_NUM_THREADS": "1", **(environ or {})}
+        self.environ = {**os.environ, "OMP_NUM_THREADS": "1", **(environ or {})}
         voters = [chr(ord("a") + number) for number in range(nodes)]
         names = voters + [f"l{number + 1}" for number in range(learners)]
         every = [slots] * len(names) if isinstance(slots, int) else list(slots)
@@ -210,7 +212,7 @@ class LocalCluster:
     async def __aenter__(self) -> LocalCluster:
         try:
             for node in self.nodes.values():
-                node.start(self._environ)
+                node.start(self.environ)
             await self.wait_ready()
         except BaseException:
             await self._end()
