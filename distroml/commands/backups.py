@@ -1,0 +1,19 @@
+"""Backups are made outside of the log; it only notes them."""
+
+from __future__ import annotations
+
+from distroml.commands.base import Requested
+from distroml.model.backups import LastBackup
+
+
+class BeginBackup(Requested, frozen=True, gc=False, kw_only=True):
+    """The whole state is about to be handed to a client; this is only for the audit trail."""
+
+
+class RecordBackup(Requested, frozen=True, gc=False, kw_only=True):
+    """A client has written a backup, and verified it."""
+
+    backup: LastBackup
+
+
+BackupCommand = BeginBackup | RecordBackup

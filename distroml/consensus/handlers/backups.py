@@ -1,0 +1,29 @@
+"""The cluster remembers its newest backup."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.commands.backups import BeginBackup, RecordBackup
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
+from distroml.consensus.state import ClusterState
+
+
+def _begin(state: ClusterState, context: Context, command: BeginBackup) -> Change:
+    return Change(state)
+
+
+def _record(state: ClusterState, context: Context, command: RecordBackup) -> Change:
+    backup, last = command.backup, state.last_backup
+    if backup.index >= context.index:
+        raise Refused(
+            "conflict", f"The log has no entry {backup.index} yet: that is no backup of it."
+        )
+    if last is not None and last.index > backup.index:
+        return Change(state)
+    return Change(replace(state, last_backup=replace(backup, at=min(backup.at, context.at))))
+
+
+HANDLERS: Final[Handlers] = {BeginBackup: _begin, RecordBackup: _record}
