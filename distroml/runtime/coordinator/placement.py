@@ -74,6 +74,9 @@ class Request(Struct, frozen=True, kw_only=True):
     """Ranks that count against the quota already, since it recovers."""
     nominated: bool = False
     """Other jobs were preempted for it."""
+    barred: frozenset[str] = frozenset()
+    """Nodes on which it cannot run (``eligibility``)."""
+    barred_why: str = ""
 
     @property
     def least(self) -> int:
