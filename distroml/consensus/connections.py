@@ -253,6 +253,9 @@ class _Connection(asyncio.Protocol):
         self._aborted = True
         if self.transport is not None:
             self.transport.abort()
+        elif not self.closed.done():
+            # One that was accepted while its listener closed never gets a transport, nor loses it.
+            self.closed.set_result(None)
 
     def _log(self, counter: str, what: str) -> None:
         """Count, and warn now and then: a stranger must not fill the log."""

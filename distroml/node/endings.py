@@ -9,12 +9,12 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
 from distroml.config.checked import NodeConfig
 from distroml.consensus.peers import Address
 from distroml.errors import ConfigError
-from distroml.node.registration import LEAVE_LIMIT_S
+from distroml.node.registration import LEAVE_LIMIT_S, Reincarnate
 from distroml.runtime.agent.identity import unusable
 
 STOP_LIMIT_S = 12.0
@@ -23,6 +23,8 @@ always safe."""
 SHUTDOWN_LIMIT_S = LEAVE_LIMIT_S + STOP_LIMIT_S
 """Longest time from the signal to the process's exit; operators are told to let their init system
 wait longer."""
+LAST_WORDS_S = 1.0
+"""The node's log may be on the disk that hangs."""
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, socket.EAI_NONAME)
 
@@ -63,13 +65,39 @@ def address_errors(field: str, address: Address | None) -> Iterator[None]:
         ) from None
 
 
-def leave_within(limit_s: float) -> None:
-    """Make sure that the process ends, whatever its disk or a thread does."""
+@contextlib.asynccontextmanager
+async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
+    """An exit stack that neither hides the error which ends a node nor holds it up for ever."""
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            yield stack
+        except Exception as error:
+            limit = leave_within(STOP_LIMIT_S, error)
+            try:
+                await stack.aclose()
+            except Exception:
+                _log.exception("a part could not be stopped")
+            if isinstance(error, Reincarnate):
+                limit.cancel()
+            raise
+
+
+def leave_within(limit_s: float, cause: Exception | None = None) -> threading.Timer:
+    """Make sure that the process ends, whatever its disk or a thread does, and says the ``cause``."""
+    exit_code = cause.exit_code if isinstance(cause, ConfigError) else 1
 
     def leave() -> None:
+        _after(LAST_WORDS_S, lambda: os._exit(exit_code))
+        if cause is not None:
+            _log.critical("%s", str(cause) or repr(cause))
         _log.error("did not stop within %g s; leaving", limit_s)
-        os._exit(1)
+        os._exit(exit_code)
 
-    timer = threading.Timer(limit_s, leave)
+    return _after(limit_s, leave)
+
+
+def _after(delay_s: float, action: Callable[[], None]) -> threading.Timer:
+    timer = threading.Timer(delay_s, action)
     timer.daemon = True
     timer.start()
+    return timer
