@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from distroml.external.registry import DatasetRegistry as DatasetRegistry
     from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
     from distroml.runtime.elastic.run import elastic as elastic
+    from distroml.runtime.script.deadline import time_left as time_left
     from distroml.runtime.script.telling import log as log
     from distroml.runtime.script.telling import saved as saved
     from distroml.runtime.training.adapter import FrameworkAdapter as FrameworkAdapter
@@ -57,6 +58,7 @@ _LAZY = {
     "saved": "distroml.runtime.script.telling",
     "submit": "distroml.client.python.submitting",
     "sweep": "distroml.client.python.sweeps",
+    "time_left": "distroml.runtime.script.deadline",
 }
 
 __all__ = [
@@ -82,6 +84,7 @@ __all__ = [
     "saved",
     "submit",
     "sweep",
+    "time_left",
 ]
 
 

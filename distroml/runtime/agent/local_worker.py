@@ -5,6 +5,7 @@ Takes the worker's messages into its ``WorkerFact``, as ``worker_facts`` says; t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -24,6 +25,8 @@ from distroml.runtime.control.messages import (
     Join,
 )
 
+SAME_DEADLINE_S = 0.5
+"""Deadlines that differ by less are one: reports take their time."""
 KEPT_RANKS = 4
 """Generations whose rank is remembered: a worker's last metrics of one may come late."""
 
@@ -58,6 +61,8 @@ class LocalWorker:
         self.stop_sent = False
         self._vacated = 0
         """The generation that it was last asked to end with a checkpoint."""
+        self._deadline_s = -math.inf
+        """The deadline that it was last told of."""
         self.killed_at_s: float | None = None
         self.exit_code: int | None = None
         """Set once the process is gone; its last frames may still be on their way."""
@@ -344,11 +349,16 @@ class LocalWorker:
             self._save_sent = asked
             self.link.send(control.Save(generation=self.fact.generation, request=request))
 
-    def send_vacate(self, generation: int) -> None:
-        """Ask it, once, to end its generation with a checkpoint."""
-        if self.link is not None and self._vacated < generation:
-            self._vacated = generation
-            self.link.send(control.Vacate(generation=generation))
+    def send_vacate(self, generation: int, notice_s: float | None, now_s: float) -> None:
+        """Ask it to end its generation with a checkpoint: once, and again for each new deadline.
+
+        If the notice is withdrawn, it keeps the time that it was promised.
+        """
+        deadline_s = self._deadline_s if notice_s is None else now_s + notice_s
+        is_new = not math.isclose(deadline_s, self._deadline_s, abs_tol=SAME_DEADLINE_S)
+        if self.link is not None and (self._vacated < generation or is_new):
+            self._vacated, self._deadline_s = generation, deadline_s
+            self.link.send(control.Vacate(generation=generation, notice_s=notice_s))
 
     def forget_shards(self, committed: Collection[int]) -> None:
         """Shards of committed steps need not be reported any more."""

@@ -61,6 +61,7 @@ class Supervisor:
         arrived: called with a barrier at which a local rank waits, that rank, and its value.
         rank_host: the address at which ranks listen for those of other nodes; empty: as the
             settings say.
+        notice_s: the seconds that a node's notice leaves, if it has one.
         copies: keeps copies of shards on other nodes, and brings what workers are to read.
         folders: does the same for code and the working directories of scripts.
         sandboxes: None where workers run as the node's user.
@@ -77,6 +78,7 @@ class Supervisor:
         changed: Callable[[], None],
         arrived: Callable[[Barrier, int, int], None],
         rank_host: Callable[[], str] = lambda: "",
+        notice_s: Callable[[str], float | None] = lambda node: None,
         copies: ForWorkers = ALONE,
         folders: FolderService | None = None,
         sandboxes: Sandboxes | None = None,
@@ -87,7 +89,7 @@ class Supervisor:
         self._output = WorkerOutput(settings.log_dir, sink=sink, monotonic=monotonic)
         self._current, self._changed = current, changed
         self._arrived = arrived
-        self._rank_host = rank_host
+        self._rank_host, self._notice_s = rank_host, notice_s
         self._copies, self._folders = copies, folders
         self._confinement = Confinement(settings, sandboxes)
         self._monotonic = monotonic
@@ -311,7 +313,9 @@ class Supervisor:
         if job.is_to_end:
             local.send_stop()
         elif job.generation is not None and job.generation.vacated:
-            local.send_vacate(job.generation.number)
+            notices = map(self._notice_s, {one.node for one in job.generation.members})
+            notice_s = min((one for one in notices if one is not None), default=None)
+            local.send_vacate(job.generation.number, notice_s, self._monotonic())
         elif job.is_to_save:
             local.send_save(job.save_request)
         if local.fact.shards or local.fact.former:

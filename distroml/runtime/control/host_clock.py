@@ -21,6 +21,11 @@ def host_time() -> float:
     return time.clock_gettime(_CLOCK) + _AHEAD_S
 
 
+def since_boot_s() -> float:
+    """How long ago the host was started."""
+    return time.clock_gettime(_CLOCK)
+
+
 def clock_environment() -> dict[str, str]:
     """What a process of this host needs to have the same clock."""
     return {VARIABLE: repr(_AHEAD_S)}

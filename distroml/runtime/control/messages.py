@@ -322,6 +322,8 @@ class Vacate(Struct, frozen=True, tag=True, kw_only=True):
     checkpoints are off, and finish. The run goes on elsewhere."""
 
     generation: int
+    notice_s: float | None = None
+    """Seconds until the first of the generation's nodes goes, if one has a notice. Sent again when that changes."""
 
 
 class Committed(Struct, frozen=True, tag=True, kw_only=True):

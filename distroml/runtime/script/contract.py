@@ -13,6 +13,7 @@ from typing import Final
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.link_variable import variables_of
+from distroml.runtime.script import deadline
 
 LATE: Final = (
     "MASTER_ADDR",
@@ -68,6 +69,7 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
         "KERAS_DISTRIBUTION_NUM_PROCESSES": size,
         "KERAS_DISTRIBUTION_PROCESS_ID": rank,
         "DISTROML_JOB_ID": plan.job_id,
+        deadline.VARIABLE: str(deadline.file_of(plan.run_dir, plan.worker)),
         **variables_of(plan),
     }
 

@@ -20,7 +20,7 @@ from distroml.runtime.control.meetings import NotMet
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Rendezvous, WorkerPlan
 from distroml.runtime.control.protocol import rendezvous_prefix
 from distroml.runtime.folder.restoring import Restart
-from distroml.runtime.script import contract
+from distroml.runtime.script import contract, deadline
 from distroml.runtime.script.alarm import Alarm
 from distroml.runtime.script.failure import end_of
 from distroml.runtime.script.keeper import Keeper
@@ -39,10 +39,6 @@ from distroml.runtime.training.metrics import first_of
 
 LOOK_S = 0.2
 """How often a script is looked at while nothing happens."""
-GRACE_S = 30.0
-"""How long a script that is asked to end may take; torchrun gives as much."""
-MOVE_GRACE_S = 18.0
-"""The same when it leaves its node, which may be shutting down and waits 25 s for that and for its files."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
 MAX_KIND_CHARACTERS = 100
@@ -94,6 +90,8 @@ class Membership:
         self._said_outcome = ""
         self._asked_ns = 0
         self._observer: Observer | None = None
+        self._deadline_file = deadline.file_of(around.plan.run_dir, around.plan.worker)
+        deadline.announce(self._deadline_file, None)
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
         self.progress = ScriptProgress(
@@ -267,16 +265,24 @@ class Membership:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
         keeper = self._keeper
         keeper.reserve.dismiss("the script was stopped")
+        orders, generation, began_s = self._around.orders, self._join.generation, time.monotonic()
+        usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
+        ends_s = orders.deadline_s(generation) or began_s + usual_s
+        deadline.announce(self._deadline_file, ends_s - began_s)
         joins_survivors = self._has_survivors and self._relay.progress is None
         if not self._relay.attached and not joins_survivors:
             keeper.terminate()
             self._asked_ns = time.time_ns()
-        grace_s = GRACE_S if self._around.orders.stops else MOVE_GRACE_S
-        ends_s = time.monotonic() + grace_s
         while not keeper.has_terminated() and not self._relay.broken:
             self._check()
+            if (noticed_s := orders.deadline_s(generation)) is not None:
+                observer.signs_of_life += 1  # the time is its own: a quiet save is no hang
+                if noticed_s != ends_s:
+                    ends_s = noticed_s
+                    deadline.announce(self._deadline_file, ends_s - time.monotonic())
             if time.monotonic() >= ends_s:
-                say(f"distroml: the script was asked to end {grace_s:g} s ago, and is killed")
+                waited_s = max(0.0, ends_s - began_s)
+                say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
                 break
             self._look(observer)
             self._around.alarm.wait(LOOK_S)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 
 from distroml.runtime.control.messages import Abort, Join, RendezvousKeys, Stop, ToWorker, Vacate
 from distroml.runtime.control.protocol import generation_in_key
+from distroml.runtime.script.deadline import grace_within
 
 MAX_KEYS = 4096
 """Keys of the newest generation and of those to come."""
@@ -27,6 +29,7 @@ class Orders:
         self._newest: Join | None = None
         self._over = 0
         self._vacated = 0
+        self._deadlines_s: dict[int, float] = {}
         self._keys: dict[str, bytes] = {}
         self.stops = False
         """Whether the run is to end."""
@@ -41,8 +44,12 @@ class Orders:
                         self._end(generation - 1, f"generation {generation} follows")
                 case Abort(generation=generation):
                     self._end(generation, f"the agent ended generation {generation}")
-                case Vacate(generation=generation):
-                    self._vacated = max(self._vacated, generation)
+                case Vacate(generation=generation, notice_s=notice_s) if (
+                    generation >= self._vacated
+                ):
+                    if notice_s is not None:
+                        self._deadlines_s = {generation: time.monotonic() + grace_within(notice_s)}
+                    self._vacated = generation
                 case RendezvousKeys(keys=keys):
                     room = MAX_KEYS - len(self._keys)
                     self._keys |= dict(list(keys.items())[:room])
@@ -86,6 +93,10 @@ class Orders:
     def is_to_end(self, generation: int) -> bool:
         """Whether they are to end in good order, because the run does or because it goes on elsewhere."""
         return self.stops or self._vacated == generation
+
+    def deadline_s(self, generation: int) -> float | None:
+        """When (monotonic) its script must have ended, if one of its nodes has a notice."""
+        return self._deadlines_s.get(generation)
 
     def _end(self, generation: int, reason: str) -> None:
         before, self._over = self._over, max(self._over, generation)

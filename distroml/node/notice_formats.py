@@ -1,0 +1,78 @@
+"""What a notice file may say: seconds, a time, or what AWS, GCP and Azure tell a machine. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from typing import Any, Final
+
+USUAL_S: Final = 30.0
+"""What a notice leaves that names no time; the least that a cloud gives."""
+FIRST_UNIX_TIME: Final = 1e9
+"""A number from here on is a time, not a count of seconds."""
+
+_WORDS_S: Final[dict[str, float | None]] = {
+    "": None,
+    "FALSE": None,
+    "NONE": None,
+    "MIGRATE_ON_HOST_MAINTENANCE": None,
+    "TRUE": USUAL_S,
+    "TERMINATE_ON_HOST_MAINTENANCE": 60.0,
+}
+"""GCP's ``preempted`` and ``maintenance-event``. A machine that is migrated goes on."""
+_UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
+
+
+def deadline_in(text: str, written_at: float, vm_name: str = "") -> float | None:
+    """When the host goes, in Unix seconds; None if the text says that it stays.
+
+    Args:
+        written_at: when the text appeared, from which its seconds count.
+        vm_name: Azure tells each machine of the events of its whole group. Empty: all of them count.
+
+    Raises:
+        ValueError: the text is none of these.
+    """
+    text = text.strip()
+    if not text.startswith(("{", "[")):
+        return _plain(text.strip('"'), written_at)
+    try:
+        times = _times_in(json.loads(text), vm_name)
+    except (KeyError, TypeError, AttributeError, RecursionError):
+        raise ValueError("this JSON is no notice of AWS, GCP or Azure") from None
+    found = (_plain(str(one), written_at) for one in times)
+    return min((one for one in found if one is not None), default=None)
+
+
+def _times_in(document: Any, vm_name: str) -> list[object]:
+    if isinstance(document, list):  # AWS: scheduled events
+        return [one["NotBefore"] for one in document if one.get("State", "active") == "active"]
+    if "Events" in document:  # Azure. An event that has started has no time.
+        return [
+            one["NotBefore"] or USUAL_S
+            for one in document["Events"]
+            if one["EventType"] != "Freeze"
+            and (not vm_name or vm_name.lower() in map(str.lower, one["Resources"]))
+        ]
+    if "noticeTime" in document or not document:  # AWS only recommends a move
+        return []
+    # GCP's upcoming-maintenance, or AWS's instance-action
+    return [document["windowStartTime" if "windowStartTime" in document else "time"]]
+
+
+def _plain(text: str, written_at: float) -> float | None:
+    if text.upper() in _WORDS_S:
+        left_s = _WORDS_S[text.upper()]
+        return None if left_s is None else written_at + left_s
+    if length := re.fullmatch(r"([0-9]{1,11}(?:\.[0-9]+)?) ?([smh]?)", text):
+        seconds = float(length[1]) * _UNITS_S[length[2]]
+        return seconds if seconds >= FIRST_UNIX_TIME else written_at + seconds
+    for parse in (datetime.fromisoformat, parsedate_to_datetime):
+        try:
+            moment = parse(text)
+        except (ValueError, OverflowError):
+            continue
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+    raise ValueError(f"{text[:60]!r} is neither seconds nor a time")
