@@ -7,7 +7,12 @@ from distroml.model.backups import LastBackup
 
 
 class BeginBackup(Requested, frozen=True, gc=False, kw_only=True):
-    """The whole state is about to be handed to a client; this is only for the audit trail."""
+    """The whole state is about to be handed to a client.
+
+    With files, no garbage is collected for a while. The node that reads them repeats this for as long as it needs.
+    """
+
+    with_files: bool = False
 
 
 class RecordBackup(Requested, frozen=True, gc=False, kw_only=True):

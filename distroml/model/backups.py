@@ -1,4 +1,4 @@
-"""What a cluster knows of its backups."""
+"""What a cluster knows of its backups, and of having been restored."""
 
 from __future__ import annotations
 
@@ -13,3 +13,13 @@ class LastBackup(Struct, frozen=True, gc=False, kw_only=True):
     index: int
     """How much of the log its state has."""
     with_files: bool
+
+
+class Refounding(Struct, frozen=True, gc=False, kw_only=True):
+    """A cluster was founded anew from an earlier state of itself: restored from a backup, or revived."""
+
+    request: str
+    """The flag that asked for it, with its value. A node that is started with it again does nothing."""
+    at: float
+    index: int
+    """At which its log began."""
