@@ -86,6 +86,8 @@ COMMANDS: Final[dict[str, int]] = {
     "FailDatasetTask": 7,
     "RemoveDataset": 7,
     "ExecInJob": 8,
+    "BeginBackup": 10,
+    "RecordBackup": 10,
 }
 """Commands that are newer than the first level."""
 
@@ -187,6 +189,7 @@ FIELDS: Final[dict[str, int]] = {
     "Result.not_finite_step": 9,
     "Checkpoint.finite": 9,
     "Checkpoint.not_finite_step": 9,
+    "ClusterState.last_backup": 10,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from distroml import levels
 from distroml.commands.accounts import AccountCommand
+from distroml.commands.backups import BackupCommand
 from distroml.commands.base import Command, Requested, Write
 from distroml.commands.checkpoints import (
     AbandonCheckpoint,
@@ -106,6 +107,7 @@ AnyCommand = (
     | GenerationCommand
     | CheckpointCommand
     | AccountCommand
+    | BackupCommand
     | ProjectCommand
     | PausingCommand
     | WebhookCommand

@@ -18,6 +18,7 @@ from distroml import levels
 from distroml.commands import Entry, Outcome
 from distroml.consensus.handlers import (
     accounts,
+    backups,
     chains,
     checkpoints,
     cluster,
@@ -157,6 +158,7 @@ _HANDLERS: Final[Handlers] = {
     **cluster.HANDLERS,
     **nodes.HANDLERS,
     **accounts.HANDLERS,
+    **backups.HANDLERS,
     **jobs.HANDLERS,
     **generations.HANDLERS,
     **checkpoints.HANDLERS,

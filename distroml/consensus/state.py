@@ -20,6 +20,7 @@ from distroml.consensus.audit import Audit
 from distroml.datasets import Shelf
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
+from distroml.model.backups import LastBackup
 from distroml.model.dataset_tasks import DatasetTask
 from distroml.model.roster import Roster
 from distroml.model.timesheets import ProjectTotals
@@ -93,6 +94,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By the id of their job. That of a running task is in ``jobs``."""
     roster: Roster = Roster()
     """The hosts that the files of datasets are placed on."""
+    last_backup: LastBackup | None = None
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

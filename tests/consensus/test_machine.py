@@ -42,6 +42,7 @@ from tests.builders import (
 )
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.dataset_commands import DATASET_COMMANDS
+from tests.consensus.test_backups import BACKUP_COMMANDS
 from tests.consensus.test_folders import commit_folder
 from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.test_projects import PROJECT_COMMANDS
@@ -880,6 +881,7 @@ _JOB = st.sampled_from(["job-1", "job-2", "nope"])
 COMMANDS = st.one_of(
     WORKER_GROUP_COMMANDS,
     ACCOUNT_COMMANDS,
+    BACKUP_COMMANDS,
     PROJECT_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
