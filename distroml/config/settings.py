@@ -283,6 +283,12 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="the public client at that provider as which 'distroml login --oidc' signs in"
         ),
     ] = ""
+    oidc_public_client_secret: Annotated[
+        str,
+        Meta(
+            description="the secret that Google gives even to public clients; anybody can read it from the node"
+        ),
+    ] = ""
     oidc_audience: Annotated[
         str, Meta(description="the 'aud' that its tokens must have (default: --oidc-client-id)")
     ] = ""
