@@ -287,6 +287,51 @@ class Reach(Struct, frozen=True, gc=False, kw_only=True):
     """Nodes with whose ranks its own cannot be connected; ``ALL_NODES``: with nobody's."""
 
 
+class DiskFact(Struct, frozen=True, gc=False, kw_only=True):
+    """The file system of a directory that a node writes to."""
+
+    use: str
+    """``data`` or ``store``."""
+    size_bytes: int = 0
+    free_bytes: int = 0
+    inodes: int = 0
+    """0 where the file system has no fixed number."""
+    free_inodes: int = 0
+    trouble: str = ""
+    """Why it cannot be written; empty if it can."""
+
+
+class CredentialFact(Struct, frozen=True, gc=False, kw_only=True):
+    """A certificate or key as a node uses it, whatever its files hold by now."""
+
+    use: str
+    """``api``, ``links``, ``links_ca`` or ``cluster_key``."""
+    expires_at: float | None = None
+    shown: str = ""
+    """Of the links' CA and the cluster key: the id of the one that peers have to accept."""
+    accepted: tuple[str, ...] = ()
+    """The ids that this node accepts of its peers."""
+    refused: str = ""
+    """Why what the files hold is not used; empty if it is."""
+
+
+class Condition(Struct, frozen=True, gc=False, kw_only=True):
+    """What a node has found out about itself, for metrics and ``distroml doctor``."""
+
+    disks: tuple[DiskFact, ...] = ()
+    credentials: tuple[CredentialFact, ...] = ()
+    clock_set_s: float = 0.0
+    """How far its host's clock is ahead of the one in ``NodeReport.at``, which is never set."""
+    unlinked: tuple[str, ...] = ()
+    """Peers with which it has no link."""
+    awaits: str = ""
+    """What must happen before its vote counts; empty if it does, and on a learner."""
+    snapshot_error: str = ""
+    copies_missing: int = 0
+    files_lost: int = 0
+    """Both of checkpoints, code and the files of scripts; only the leader counts them."""
+
+
 class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     """The heartbeat of an agent."""
 
@@ -327,6 +372,10 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     reach: Reach = Reach()
     data_cache_bytes: int = 0
     """The budget of its cache of datasets; 0 from an older node."""
+    broken: str = ""
+    """Why it must be left out of new generations, such as a full disk. Ranks that train there go on."""
+    condition: Condition | None = None
+    """None from an older node."""
 
 
 def is_echo(error: str) -> bool:
