@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from distroml.errors import InvalidSpec
+from distroml.model.inventory import secret_files
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.text.decoding import Unreadable, decode
@@ -38,6 +39,22 @@ def all_values(root: Path) -> set[str]:
     """The secrets of all projects, to be masked."""
     directories = (root, *root.glob(f"{PROJECTS}/*"))
     return {value for directory in directories for value in look_up(directory).values()}
+
+
+def names_by_project(
+    root: Path, environ: Mapping[str, str] = os.environ
+) -> dict[str, tuple[str, ...]]:
+    """The names of the files and variables that hold secrets; none is read.
+
+    Raises:
+        OSError: a directory cannot be listed.
+    """
+    found = {project: _listed(root / PROJECTS / project) for project in _listed(root / PROJECTS)}
+    variables = {name for key, value in environ.items() if value and (name := _secret_in(key))}
+    variables = set(filter(str.isascii, variables))
+    files = _listed(root) - ({PROJECTS} if (root / PROJECTS).is_dir() else set())
+    found[DEFAULT_PROJECT] = files | variables
+    return {project: tuple(sorted(names)) for project, names in found.items() if names}
 
 
 def look_up(
@@ -103,9 +120,16 @@ def _secret_in(variable: str) -> str:
 
 
 def _file_of(directory: Path, name: str) -> Path:
-    """``HF_TOKEN`` may be in ``hf_token`` or ``hf-token``, as secrets are named for Docker and Kubernetes."""
-    files = [directory / one for one in (name, name.lower(), name.lower().replace("_", "-"))]
+    files = [directory / one for one in secret_files(name)]
     return next(filter(os.path.lexists, files), files[0])
+
+
+def _listed(directory: Path) -> set[str]:
+    """Without what cannot be a secret's or a project's name, such as the ``..data`` of Kubernetes."""
+    try:
+        return {name for name in os.listdir(directory) if name.isascii() and name[0] != "."}
+    except (FileNotFoundError, NotADirectoryError):
+        return set()
 
 
 def _read(file: Path) -> str:

@@ -1,0 +1,40 @@
+"""What a node has that some jobs need. Nodes report it; it never enters the log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+UV: Final = "uv"
+EXTRAS: Final = {
+    "aiobotocore": "s3",
+    "gcsfs": "gcs",
+    "adlfs": "azure",
+    "pyarrow": "data",
+    "PIL": "data",
+    "tokenizers": "data",
+    "sklearn": "digits",
+}
+"""The optional modules that nodes look for, each with the extra of distroml that brings it."""
+
+
+class Inventory(Struct, frozen=True, gc=False, kw_only=True):
+    """None stands for not known, as from an older node, and keeps no job away."""
+
+    labels: dict[str, str] = {}
+    secrets: dict[str, tuple[str, ...]] | None = None
+    """By project: the names of their files or variables, never values."""
+    packages: dict[str, bool] = {}
+    """Whether it has each of ``EXTRAS`` and ``UV``, as far as it has looked."""
+    gpus: int | None = None
+
+    def lacks_secret(self, project: str, name: str) -> bool:
+        if self.secrets is None:
+            return False
+        return set(secret_files(name)).isdisjoint(self.secrets.get(project, ()))
+
+
+def secret_files(name: str) -> tuple[str, ...]:
+    """``HF_TOKEN`` may be in ``hf_token`` or ``hf-token``, as secrets are named for Docker and Kubernetes."""
+    return (name, name.lower(), name.lower().replace("_", "-"))
