@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from distroml.cli.context import Ctx, print_json, print_table
+from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
 from distroml.client.sizes import size
@@ -68,14 +69,16 @@ def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def drain(node: str, /, *, undo: bool = False, ctx: Ctx) -> int:
+def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx: Ctx) -> int:
     """Move a node's workers elsewhere after a whole step; it gets no new ones, also after a restart, until --undo.
 
     Args:
         node: name of the node.
         undo: let it have workers again.
+        deadline: such as 2m. Workers get that time to save, and end also if they have nowhere to go.
     """
-    page = ctx.run(lambda client: client.drain(node, undo=undo))
+    deadline_s = None if deadline is None else parse_duration(deadline, "--deadline")
+    page = ctx.run(lambda client: client.drain(node, undo=undo, deadline_s=deadline_s))
     if ctx.json:
         print_json(page)
     else:
@@ -140,7 +143,8 @@ def _reason(row: Json) -> str:
     unfit, warning = row.get("unfit"), row.get("torch_warning")  # older nodes do not report these
     if unfit:
         return f"cannot start workers: {unfit}"
-    return "; ".join(filter(None, (row["reason"], warning)))
+    left = f"{row['notice_s']:.0f} s left" if row.get("notice_s") else ""
+    return "; ".join(filter(None, (row["reason"], left, warning)))
 
 
 def _percent(value: float | None) -> str | None:

@@ -30,6 +30,8 @@ class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
     drained: bool | None = None
     """A client's drain or undrain request; None: unchanged. It does not revive a node that
     is gone."""
+    deadline: float | None = None
+    """Of a drain: see ``Node.drain_deadline``. An earlier one stays."""
 
 
 class RaiseLevel(Requested, frozen=True, gc=False, kw_only=True):

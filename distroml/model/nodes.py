@@ -39,6 +39,8 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     """A drain was requested and not undone, so the node gets no ranks, whatever its status."""
     workers_since: int = 0
     """The incarnation whose agent spawned the workers that run there; 0: this one."""
+    drain_deadline: float | None = None
+    """When the drain must have emptied it, in Unix seconds of the node's own clock."""
 
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""

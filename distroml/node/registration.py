@@ -126,16 +126,19 @@ class Registration:
             "names must be unique, and only one process may run per name"
         )
 
-    async def leave(self) -> None:
+    async def leave(self, within_s: float | None = None) -> None:
         """Wait for this node's ranks to move, leave the cluster, and check that no rank remains.
 
         The leader learns from the reports that this node is stopping. It moves the ranks if there
         is room, has them save a checkpoint if no other rank has their state, and otherwise ends
         their generation at once.
+
+        Args:
+            within_s: the time for all of that, instead of the usual ones.
         """
         with contextlib.suppress(TimeoutError):
-            await self._ranks_taken_away(MOVE_TIMEOUT_S)
-        if saves_here(self._replica.state, self._config.name, self._incarnation):
+            await self._ranks_taken_away(within_s or MOVE_TIMEOUT_S)
+        if not within_s and saves_here(self._replica.state, self._config.name, self._incarnation):
             with contextlib.suppress(TimeoutError):
                 await self._ranks_taken_away(SAVE_TIMEOUT_S)
         goodbye = SetNodeStatus(

@@ -44,15 +44,22 @@ class ClusterCalls(Calls):
         body = msgspec.json.encode({"node": node})
         return await self._transport.call("POST", "/api/cluster/leader", body=body)
 
-    async def drain(self, node: str, *, undo: bool = False) -> Json:
+    async def drain(
+        self, node: str, *, undo: bool = False, deadline_s: float | None = None
+    ) -> Json:
         """Move the ranks of ``node`` elsewhere at a step boundary, or undo the drain. Returns all
         nodes.
+
+        Args:
+            deadline_s: seconds after which it has no ranks; they may use them to save.
 
         Raises:
             NotFound: there is no such node.
             Conflict: it is to be drained and is lost or has left.
         """
-        body = msgspec.json.encode({"drain": not undo})
+        body = msgspec.json.encode(
+            {"drain": not undo} | ({} if deadline_s is None else {"deadline_s": deadline_s})
+        )
         path = f"/api/cluster/nodes/{quote(node, safe='')}/drain"
         return await self._transport.call("POST", path, body=body)
 

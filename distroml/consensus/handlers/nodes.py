@@ -37,6 +37,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         registered_at=context.at,
         changed_at=context.at,
         workers_since=command.workers_since,
+        drain_deadline=known.drain_deadline if known else None,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
     changed = _with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})
@@ -79,7 +80,14 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     if node.incarnation != command.incarnation:
         raise Refused("stale-proposer", f"{command.name} is at incarnation {node.incarnation}")
     changed = _changed(node, context, command)
-    if (node.status, node.drained) == (changed.status, changed.drained):
+    deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
+    deadline = min(deadlines, default=None) if changed.drained and state.level >= 10 else None
+    changed = replace(changed, drain_deadline=deadline)
+    if (node.status, node.drained, node.drain_deadline) == (
+        changed.status,
+        changed.drained,
+        deadline,
+    ):
         return Change(state)
     if node.status is NodeStatus.LEFT and changed.status is not NodeStatus.LEFT:
         # The node has left. Stale verdicts of others must not revive it; only a new incarnation

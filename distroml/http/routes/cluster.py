@@ -21,6 +21,7 @@ from distroml.errors import (
     NotFound,
 )
 from distroml.http import limits
+from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
 from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views import cluster as views
@@ -144,6 +145,8 @@ class DrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
     drain: bool = True
     """False: it gets work again."""
+    deadline_s: Annotated[float, Meta(ge=0, le=MAX_DEADLINE_S)] | None = None
+    """Seconds after which it has no ranks, also if they have nowhere to go; they may use them to save."""
 
 
 async def post_drain(call: Call, query: Query) -> web.StreamResponse:
@@ -163,6 +166,7 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
         status=NodeStatus.DRAINING if wish.drain else NodeStatus.ALIVE,
         reason="drained by request" if wish.drain else "drained no longer, by request",
         drained=wish.drain,
+        deadline=deadline_of(services, name, wish.deadline_s, drain=wish.drain),
     )
     outcome = await services.propose(command, call.settings.write_timeout_s)
     if outcome.error:

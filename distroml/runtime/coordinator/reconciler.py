@@ -301,7 +301,8 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
     waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
     if waited_s >= turn.settings.stop_deadline_s:
         return [stopped_by_failure(run, f"its workers did not stop within {waited_s:.0f} s")]
-    evidence = [e for e in evidence_of(turn, run) if not e.joins or not _nobody_changed_over(run)]
+    evidence = evidence_of(turn, run, may_move=True)  # a node with a notice lets its ranks finish
+    evidence = [e for e in evidence if not e.joins or not _nobody_changed_over(run)]
     verdict = verdict_on(turn, run, evidence) if evidence else hanging(turn, work)
     if verdict is not None and not at.whole:
         why = f"generation {run.generation.number}: {verdict.reason}"
