@@ -18,6 +18,7 @@ from distroml.node.endings import (
     directory_errors,
     leave_within,
     raise_for_dead,
+    stopping_parts,
 )
 from distroml.node.registration import FAREWELL_TIMEOUT_S
 from distroml.node.tracing import start_tracing
@@ -42,7 +43,7 @@ class Node(Composition):
             NodeBroken: a part stopped for good; the process should end.
             ConfigError: an address or directory cannot be used.
         """
-        async with contextlib.AsyncExitStack() as stack:
+        async with stopping_parts() as stack:
             parts = await self._start(stack)
             stopped = asyncio.create_task(stop.wait(), name="stop")
             broken = asyncio.create_task(self._broken.wait(), name="broken")
@@ -60,9 +61,6 @@ class Node(Composition):
                     if broken in done:
                         raise NodeBroken(self._breakage)
                     raise_for_dead(parts & done)
-            except NodeBroken:
-                leave_within(STOP_LIMIT_S)
-                raise
             finally:
                 for task in (stopped, broken, register):
                     task.cancel()
