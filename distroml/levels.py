@@ -190,6 +190,10 @@ FIELDS: Final[dict[str, int]] = {
     "Checkpoint.finite": 9,
     "Checkpoint.not_finite_step": 9,
     "ClusterState.last_backup": 10,
+    "JobSpec.node_selector": 10,
+    "Node.standing": 10,
+    "Job.ruled_out": 10,
+    "FailGeneration.ruled_out": 10,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from distroml import levels
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse
+from distroml.model.inventory import Inventory
 
 
 class WorkerPhase(StrEnum):
@@ -376,6 +377,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     """Why it must be left out of new generations, such as a full disk. Ranks that train there go on."""
     condition: Condition | None = None
     """None from an older node."""
+    inventory: Inventory = Inventory()
 
 
 def is_echo(error: str) -> bool:

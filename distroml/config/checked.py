@@ -28,6 +28,7 @@ from distroml.consensus.raft_types import RaftSettings
 from distroml.errors import ConfigError, InvalidSpec
 from distroml.host.capacity import capacity
 from distroml.host.disk_room import usual_budget_bytes
+from distroml.node_labels import parse_labels
 from distroml.runtime.agent.identity import belongs_to, original_of, read_record
 from distroml.runtime.coordinator.facts import ReconcilerSettings
 from distroml.runtime.coordinator.failure_detector import DetectorSettings
@@ -73,6 +74,7 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
     data_cache_bytes: int
     secrets_dir: Path
     slots: int
+    labels: dict[str, str]
     security: LinkSecurity
     stores: StoreSettings
     settings: NodeSettings
@@ -166,6 +168,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         data_cache_bytes=cache_bytes if cache_bytes > 0 else usual_budget_bytes(cache_dir),
         secrets_dir=_secrets_dir(settings.secrets_dir, data_dir),
         slots=settings.slots if settings.slots >= 0 else capacity().slots,
+        labels=parse_labels(settings.labels),
         security=security,
         stores=_stores(settings),
         settings=settings,

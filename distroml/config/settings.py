@@ -173,6 +173,12 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     slots: Annotated[
         int, Meta(ge=0, le=1024, description="workers that may run here; 0: vote and serve only")
     ] = -1
+    labels: Annotated[
+        str | dict[str, str | bool | int],
+        Meta(
+            description="what kind of node this is, for the node_selector of jobs: NAME=VALUE,...; in the file also a table"
+        ),
+    ] = ""
     worker_threads: Annotated[
         int, Meta(ge=1, le=256, description="torch threads of each worker")
     ] = 1
