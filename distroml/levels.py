@@ -194,6 +194,8 @@ FIELDS: Final[dict[str, int]] = {
     "Node.standing": 10,
     "Job.ruled_out": 10,
     "FailGeneration.ruled_out": 10,
+    "Node.drain_deadline": 10,
+    "SetNodeStatus.deadline": 10,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 

@@ -344,6 +344,8 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     workers: tuple[WorkerFact, ...] = ()
     applied_index: int = 0
     draining: bool = False
+    notice_s: float | None = None
+    """Seconds until its ranks must be gone, since its host goes; None without such a notice."""
     ready: bool = True
     """False while the warm forkserver is not up."""
     unfit: str = ""

@@ -248,6 +248,28 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "evaluation",
         ),
     ] = 600_000
+    stop_deadline_s: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=86_400,
+            description="how long the host lives on after SIGTERM, s; ranks get that time to save, and the node "
+            "ends within it. 0: they get 25 s, and it ends within 42 s",
+        ),
+    ] = 0
+    notice_file: Annotated[
+        str,
+        Meta(
+            description="file that is watched for a notice that this host goes: seconds, a time, or what AWS, GCP "
+            "or Azure tell"
+        ),
+    ] = ""
+    notice_vm_name: Annotated[
+        str,
+        Meta(
+            description="of Azure's events in --notice-file only those of this machine count (default: all)"
+        ),
+    ] = ""
     orphan_grace_s: Annotated[
         int,
         Meta(

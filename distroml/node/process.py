@@ -37,7 +37,7 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
 
     def ask_to_stop() -> None:
         if not stop.is_set():
-            leave_within(SHUTDOWN_LIMIT_S)
+            leave_within(config.settings.stop_deadline_s or SHUTDOWN_LIMIT_S)
         stop.set()
 
     loop = asyncio.get_running_loop()
