@@ -47,6 +47,7 @@ class NoticeFile:
         try:
             self._take(*self._read(), now)
         except (OSError, ValueError) as error:
+            self._confirmed_at = now
             self._say(
                 f"cannot be read, and changes nothing: {error}. Write seconds or a time there"
             )
@@ -76,7 +77,7 @@ class NoticeFile:
         if deadline is not None and (
             written_at < wall - since_boot_s() or now + left_s < self._began_at
         ):
-            self._say("is passed over: it is from before the host started, or had run out by then")
+            self._say("is passed over: it is from before the host started, or had run out when the node did")
             deadline = None
         if deadline is not None:
             # A time that is past when it arrives shows that this host's clock is ahead.

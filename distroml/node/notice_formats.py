@@ -42,7 +42,7 @@ def deadline_in(text: str, written_at: float, vm_name: str = "") -> float | None
         times = _times_in(json.loads(text), vm_name)
     except (KeyError, TypeError, AttributeError, RecursionError):
         raise ValueError("this JSON is no notice of AWS, GCP or Azure") from None
-    found = (_plain(str(one), written_at) for one in times)
+    found = (_plain(json.dumps(one).strip('"'), written_at) for one in times)
     return min((one for one in found if one is not None), default=None)
 
 

@@ -165,6 +165,13 @@ class Observations:
         heard = self._heard.get(node)
         return now_s - heard.at_s if heard else 0.0
 
+    def notice_s(self, node: str) -> float | None:
+        """The seconds that a node's notice leaves by now; None if it has none."""
+        heard = self._heard.get(node)
+        if heard is None or heard.report.notice_s is None:
+            return None
+        return max(0.0, heard.report.notice_s - (self._monotonic() - heard.at_s))
+
     def behind_s(self, node: str, now: Now) -> float:
         """Offset that converts the times in a node's report to the clock of ``now``; 0 if the
         clocks agree."""
@@ -210,6 +217,7 @@ def _telling(report: NodeReport) -> tuple[object, ...]:
         report.slots,
         report.applied_index,
         report.draining,
+        report.notice_s is None,
         report.ready,
         report.reach,
         report.unfit,

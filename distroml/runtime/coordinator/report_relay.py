@@ -2,7 +2,7 @@
 
 A rank on one learner needs the rendezvous keys of ranks on another, at once: a report with new keys
 is passed on to the learners that have ranks of the same generation, without the keys that were
-passed on before. Views of the cluster need the rest, now and then: a learner that reports is
+passed on before. So is one with a notice, whose deadline holds for them too. Views of the cluster need the rest, now and then: a learner that reports is
 answered with the newest reports of all in one frame, its own among them, every ``PASS_ON_S``, and
 less often if there are many. The frame is made once for all that ask within ``DIGEST_AGE_S``.
 """
@@ -72,7 +72,10 @@ class ReportRelay:
             return
         self._bytes += len(body) - len(self._newest.get(report.node, b""))
         self._newest[report.node] = body
-        if changed := self._with_new_keys(report):
+        changed = self._with_new_keys(report)
+        if report.notice_s is not None:
+            changed = dict(enumerate(report.workers)) | changed
+        if changed:
             self._pass_on(report, changed)
         now_s = self._monotonic()
         if now_s - self._told_s.get(report.node, float("-inf")) >= self._pause_s():
