@@ -46,6 +46,10 @@ class NodeView(Struct, frozen=True, kw_only=True):
         str, Meta(description="why some jobs may fail with its torch; empty where nothing is known")
     ] = ""
     draining: bool
+    notice_s: Annotated[
+        float | None,
+        Meta(description="seconds until its ranks must be gone; null: it has no notice"),
+    ] = None
     applied_index: int | None
     memory_bytes: MemoryUsed
     memory_limit_bytes: MemoryLimit
@@ -194,6 +198,7 @@ def node_views(
                 unfit=report.unfit if report else "",
                 torch_warning=report.torch_warning if report else "",
                 draining=report.draining if report else node.status is NodeStatus.DRAINING,
+                notice_s=report.notice_s if report and node.status is NodeStatus.DRAINING else None,
                 applied_index=report.applied_index if report else None,
                 memory_bytes=report.memory_bytes if report else None,
                 memory_limit_bytes=(report.memory_limit_bytes or None) if report else None,

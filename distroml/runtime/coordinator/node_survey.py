@@ -31,6 +31,8 @@ from distroml.runtime.coordinator.occupancy import (
 )
 from distroml.runtime.coordinator.placement import Host
 
+_SHUTS_DOWN, _HEARD_AGAIN = "it is shutting down", "heard again"
+
 
 class GoneNode(Struct, frozen=True):
     """A node that can no longer hold the ranks of a generation."""
@@ -74,9 +76,14 @@ class NodeView(Struct, frozen=True, kw_only=True):
 
     @property
     def leaving(self) -> bool:
-        """Whether the node shuts down: what runs there will end in seconds."""
+        """Whether the node shuts down or has a notice: what runs there will end soon."""
         draining = self.report is not None and self.report.draining
-        return draining and self.status is NodeStatus.DRAINING
+        return (draining or self.notice_s is not None) and self.status is NodeStatus.DRAINING
+
+    @property
+    def notice_s(self) -> float | None:
+        """The seconds that its notice leaves, if it has one."""
+        return self.report.notice_s if self.report is not None else None
 
     @property
     def unfit(self) -> str:
@@ -140,6 +147,8 @@ class Survey(Struct, frozen=True, kw_only=True):
             return GoneNode(FailureKind.NODE_LOST, f"lost ({view.reason})")
         if view.status is NodeStatus.LEFT:
             return GoneNode(FailureKind.NODE_LEFT, f"left ({view.reason})")
+        if view.leaving and view.notice_s == 0:
+            return GoneNode(FailureKind.NODE_LEFT, f"is past its deadline ({view.reason})")
         if view.leaving and not may_move:
             return GoneNode(FailureKind.NODE_LEFT, f"is draining ({view.reason})")
         if view.unfit:  # not the job's fault, so no restart is counted
@@ -254,9 +263,12 @@ def _next_status(node: Node, seen: NodeFacts | None, fresh: bool) -> tuple[NodeS
         return kept if unjudged or known else (NodeStatus.LOST, seen.reason)
     if node.status is NodeStatus.LOST and seen.health is Health.ALIVE and own:
         stays = not node.drained and not own.draining
-        return (NodeStatus.ALIVE if stays else NodeStatus.DRAINING), "heard again"
+        return (NodeStatus.ALIVE if stays else NodeStatus.DRAINING), _HEARD_AGAIN
     if node.status is NodeStatus.ALIVE and own and own.draining:
-        return NodeStatus.DRAINING, "it is shutting down"
+        return NodeStatus.DRAINING, _SHUTS_DOWN
+    was_noticed = node.status is NodeStatus.DRAINING and node.reason in (_SHUTS_DOWN, _HEARD_AGAIN)
+    if was_noticed and own and not own.draining and not node.drained:
+        return NodeStatus.ALIVE, "its notice is over"
     return kept
 
 
@@ -266,6 +278,7 @@ def _may_host(view: NodeView) -> bool:
         and view.health is Health.ALIVE
         and view.report is not None
         and not view.report.draining
+        and not view.leaving
         and view.report.reach.settled
         and not view.unfit
     )
