@@ -36,7 +36,7 @@ def add(
     """Add a webhook for all jobs of a project, or for one job.
 
     Args:
-        receiver: the URL to post to.
+        receiver: the URL to post to; for Teams or Mattermost, end it with '#chat=teams' or '#chat=mattermost'.
         on: an event to tell of; may be repeated; default: all.
     """
 

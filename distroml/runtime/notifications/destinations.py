@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from yarl import URL
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.notifications import chats
 
 _LINK_LOCAL: Final = ("169.254.0.0/16", "fe80::/10")
 _OTHER_METADATA: Final = (
@@ -80,6 +81,13 @@ def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> 
         InvalidSpec: it is not; the message has no more of the URL than its host, since the rest is often a secret.
     """
     url, host, port = _parts(text, field)
+    try:
+        chats.named_in(url)
+    except ValueError:
+        raise InvalidSpec(
+            f"#{chats.OPTION} in a webhook's URL must name one of: {', '.join(chats.Chat)}.",
+            field=field,
+        ) from None
     try:
         address = _plain(host)
     except ValueError:

@@ -13,6 +13,7 @@ from secrets import token_bytes
 
 import msgspec
 
+from distroml.runtime.notifications.chats import Chat, message_for
 from distroml.webhooks import Delivery, Occasion
 
 SECRET_PREFIX = "whsec_"
@@ -24,8 +25,10 @@ def new_secret() -> str:
     return SECRET_PREFIX + base64.b64encode(token_bytes(SECRET_BYTES)).decode()
 
 
-def body_of(delivery: Delivery) -> bytes:
-    """The same bytes for every attempt. ``text`` is what the incoming webhooks of chats show."""
+def body_of(delivery: Delivery, chat: Chat | None) -> bytes:
+    """The same bytes for every attempt."""
+    if chat:
+        return msgspec.json.encode(message_for(chat, _sentence(delivery)))
     return msgspec.json.encode(
         {
             "type": delivery.event,

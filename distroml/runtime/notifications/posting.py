@@ -12,6 +12,7 @@ from typing import NamedTuple
 import aiohttp
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.notifications.chats import chat_of, hint_for
 from distroml.runtime.notifications.destinations import address_refusal, checked_url
 from distroml.runtime.notifications.message import body_of, headers_of
 from distroml.webhooks import ANSWER_TIMEOUT_S, Delivery, DeliveryStatus
@@ -52,9 +53,10 @@ async def post(
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> Attempt:
     """Send it once: through no proxy and along no redirect, since those could lead anywhere."""
-    body, sockets = body_of(delivery), AllowedSockets(allowed)
+    sockets = AllowedSockets(allowed)
     try:
         url = checked_url(delivery.url, allowed)
+        body = body_of(delivery, chat_of(url))
         async with (
             aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(socket_factory=sockets),
@@ -63,7 +65,8 @@ async def post(
             ) as session,
             session.post(url, data=body, allow_redirects=False) as response,
         ):
-            return _answered(response.status, response.headers.get("Retry-After", ""))
+            attempt = _answered(response.status, response.headers.get("Retry-After", ""))
+            return attempt._replace(result=attempt.result + hint_for(url))
     except InvalidSpec as error:
         return Attempt(DeliveryStatus.FAILED, error.detail)
     except TimeoutError:
