@@ -4,6 +4,8 @@
 #   sbatch --nodes=4 --time=12:00:00 distroml.sbatch STATE_DIR job.yaml
 #   sbatch --nodes=4 --time=12:00:00 distroml.sbatch STATE_DIR --workers 4 -- python train.py
 #
+# With GPUs, ask for processors and memory too: --gpus-per-node=4 --cpus-per-gpu=8 --mem-per-gpu=64G
+#
 #SBATCH --job-name=distroml
 #SBATCH --ntasks-per-node=1
 #

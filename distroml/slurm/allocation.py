@@ -13,6 +13,8 @@ from msgspec import Struct
 from distroml.errors import ConfigError, Unavailable
 
 COMMAND_TIMEOUT_S: Final = 120.0
+_GPU_COUNT: Final = re.compile(r"(?:^|,)gpu:(?:[^:,(]+:)?(\d+)")
+"""As in ``gpu:4`` and ``nic:1,gpu:a100:2(IDX:0,3)``."""
 _WITHOUT_PROCESSES: Final = frozenset(
     {
         *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL"),
@@ -29,6 +31,14 @@ class Allocation(Struct, frozen=True, kw_only=True):
     host_list: str
     """In Slurm's notation, such as ``gpu[1-4]``."""
     restarts: int = 0
+
+
+class Gpus(Struct, frozen=True):
+    """How many GPUs an allocation has."""
+
+    total: int
+    per_host: int | None
+    """None: the hosts differ."""
 
 
 def current(environ: Mapping[str, str]) -> Allocation:
@@ -49,6 +59,21 @@ def addresses(allocation: Allocation) -> dict[str, str]:
     """Each host's address, by the name that Slurm has for it."""
     lines = _call("scontrol", "--all", "--oneliner", "show", "node", allocation.host_list)
     return dict(re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", lines, re.MULTILINE))
+
+
+def gpus(allocation: Allocation) -> Gpus:
+    """Those that it has got, however they were asked for."""
+    lines = _call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
+    # The id of an array lists all of its tasks.
+    own = "".join(re.findall(rf"^JobId={re.escape(allocation.job_id)} .*", lines, re.MULTILINE))
+
+    def counts(field: str) -> set[int]:
+        return {
+            sum(map(int, _GPU_COUNT.findall(one))) for one in re.findall(rf" {field}=(\S*)", own)
+        }
+
+    of_hosts = counts("GRES")
+    return Gpus(max(counts("JOB_GRES"), default=0), of_hosts.pop() if len(of_hosts) == 1 else None)
 
 
 def live_state(job_id: str) -> str | None:

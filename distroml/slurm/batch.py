@@ -23,7 +23,7 @@ from distroml.client.answers import shown_status, steps
 from distroml.client.logins import FILE_VARIABLE
 from distroml.errors import ConfigError, Conflict, DistroMLError, Unavailable
 from distroml.model import TERMINAL, JobStatus
-from distroml.slurm import allocation, receivers, request, runs, step
+from distroml.slurm import allocation, layout, receivers, request, runs, step
 from distroml.slurm.allocation import Allocation
 from distroml.slurm.cluster import Cluster, started
 from distroml.slurm.request import Request
@@ -132,7 +132,10 @@ class Batch:
 
     async def _start(self, stack: contextlib.AsyncExitStack) -> Cluster:
         addresses = await asyncio.to_thread(allocation.addresses, self.allocation)
-        tasks = await stack.enter_async_context(step.running(self.state, len(addresses), self.say))
+        gpus = await asyncio.to_thread(allocation.gpus, self.allocation)
+        tasks = await stack.enter_async_context(step.running(self.state, addresses, gpus, self.say))
+        if warning := layout.processor_warning(tasks.offers):
+            self.say(warning)
         cluster = await stack.enter_async_context(started(tasks, addresses, self.state))
         stack.push_async_callback(self._save, cluster)
         self.say(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,12 +18,9 @@ from distroml.slurm.layout import Node
 from distroml.slurm.state import StateDirectory
 from distroml.slurm.step import Step
 
-START_LIMIT_S: Final = 600.0
-"""Many hosts that load torch from one file system take minutes."""
 CALL_TIMEOUT_S: Final = 120.0
 """Generous, because a call that fails can cost an allocation that was long waited for."""
 LOOK_LIMIT_S: Final = 5.0
-POLL_S: Final = 0.5
 
 
 @dataclass(frozen=True)
@@ -56,7 +52,7 @@ class Cluster:
             there = {view["name"] for view in views}
             return {node.host for node in self.nodes if node.name not in there}
 
-        await _wait_for_hosts(missing, self.step)
+        await self.step.wait_for(missing)
 
     async def _alive(self) -> list[Json]:
         urls = {node.url for node in self.nodes}  # the log also has those of the last allocation
@@ -82,11 +78,6 @@ async def started(
     Raises:
         Unavailable: a host failed, or took too long.
     """
-
-    async def silent() -> set[str]:
-        return addresses.keys() - {offer.host for offer in step.offers}
-
-    await _wait_for_hosts(silent, step)
     nodes = layout.place(step.offers, addresses)
     hosts = {node.name: [node.address, "localhost"] for node in nodes}  # localhost: for ssh -L
     files = bootstrap(state.pki, hosts, cluster=layout.CLUSTER_ID)
@@ -99,15 +90,3 @@ async def started(
         cluster = Cluster(nodes, client, step)
         await cluster.wait_for_nodes(to_train=False)
         yield cluster
-
-
-async def _wait_for_hosts(missing: Callable[[], Awaitable[Collection[str]]], step: Step) -> None:
-    deadline = time.monotonic() + START_LIMIT_S
-    while hosts := await missing():
-        step.check()
-        if time.monotonic() > deadline:
-            raise Unavailable(
-                f"The nodes on {', '.join(sorted(hosts))} were not ready within {START_LIMIT_S:g} s; "
-                "see logs/ in the state directory."
-            )
-        await asyncio.sleep(POLL_S)

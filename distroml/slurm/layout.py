@@ -22,6 +22,8 @@ class Offer(Struct, frozen=True):
     host: str
     slots: int
     ports: tuple[int, ...]
+    processors: int
+    gpus: int
 
 
 class Node(Struct, frozen=True, kw_only=True):
@@ -65,6 +67,19 @@ def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
             )
         )
     return nodes
+
+
+def processor_warning(offers: Sequence[Offer]) -> str:
+    """What to tell the owner if workers will wait for processors; Slurm gives a host one unless it is asked for more."""
+    for offer in sorted(offers, key=lambda offer: offer.host):
+        # Beside a GPU's worker, something has to load its data.
+        if offer.processors < offer.slots + bool(offer.slots and offer.gpus):
+            option = "--cpus-per-gpu" if offer.gpus else "--cpus-per-task"
+            return (
+                f"Warning: {offer.host} has too few processors ({offer.processors}) for its slots ({offer.slots}), so "
+                f"training will be slow. Ask sbatch for more with {option}."
+            )
+    return ""
 
 
 def plan(nodes: Sequence[Node], files: ClusterFiles) -> Plan:

@@ -41,13 +41,14 @@ _KEPT_PREFIXES: Final = (
 _TIMEOUTS: Final = {"DISTROML_ELECTION_TIMEOUT_MS": "1500", "DISTROML_NODE_TIMEOUT_MS": "10000"}
 
 
-def slots(environ: Mapping[str, str]) -> int:
-    """One for each GPU that the allocation has on this host; without GPUs, one for each processor."""
-    if given := environ.get("DISTROML_SLOTS", "").strip():
-        if not given.isdecimal():
-            raise ConfigError(f"DISTROML_SLOTS must be a whole number, not {given!r}.")
-        return int(given)
-    return int(environ.get("SLURM_GPUS_ON_NODE") or 0) or int(environ["SLURM_CPUS_ON_NODE"])
+def offer(host: str, ports: tuple[int, ...], environ: Mapping[str, str]) -> Offer:
+    """It has a slot for each GPU that the task has on this host; without GPUs, one for each processor."""
+    processors = int(environ["SLURM_CPUS_ON_NODE"])
+    gpus = int(environ.get("SLURM_GPUS_ON_NODE") or 0)
+    given = environ.get("DISTROML_SLOTS", "").strip()
+    if given and not given.isdecimal():
+        raise ConfigError(f"DISTROML_SLOTS must be a whole number, not {given!r}.")
+    return Offer(host, int(given or gpus or processors), ports, processors, gpus)
 
 
 def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
@@ -115,7 +116,7 @@ def _serve(host: str, state: StateDirectory, stack: contextlib.ExitStack) -> Non
             f"{state.root} is not there; put the state directory on a file system that all hosts share."
         )
     ports = tuple(_reserve_port(stack) for _ in range(PORTS_PER_HOST))
-    print(msgspec.json.encode(Offer(host, slots(os.environ), ports)).decode(), flush=True)
+    print(msgspec.json.encode(offer(host, ports, os.environ)).decode(), flush=True)
     if not (line := sys.stdin.buffer.readline()):
         return
     # Nodes put sockets with predictable names there, which other users must not get to first.

@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import signal
+import stat
 import subprocess
 import sys
 import time
@@ -34,6 +35,7 @@ MailProg=/bin/true
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
+GresTypes=gpu
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 MessageTimeout=60
 MinJobAge=36000
@@ -75,10 +77,13 @@ class Site:
         (self.root / "munge.key").write_bytes(os.urandom(128))
         (self.root / "munge.key").chmod(0o600)
         hosts = "\n".join(
-            f"NodeName={host} NodeAddr={address} Port={port} CPUs=8"
+            f"NodeName={host} NodeAddr={address} Port={port} CPUs=8 Gres=gpu:a100:4"
             for port, (host, address) in enumerate(HOSTS.items(), 17001)
         )
         (self.root / "slurm.conf").write_text(CONFIGURATION.format(root=self.root, hosts=hosts))
+        (self.root / "gres.conf").write_text(f"Name=gpu Type=a100 File={self.root}/gpu[0-3]\n")
+        for number in range(4):
+            os.mknod(self.root / f"gpu{number}", stat.S_IFCHR, os.stat(os.devnull).st_rdev)
         names = "".join(f"{address} {host}\n" for host, address in HOSTS.items())
         (self.root / "hosts").write_text(f"127.0.0.1 localhost login\n{names}")
         for host in HOSTS:

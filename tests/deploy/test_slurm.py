@@ -67,6 +67,22 @@ async def main():
 
 asyncio.run(main())
 """
+OFFERS = """#!/usr/bin/env python
+import asyncio, os, pathlib
+from distroml.slurm import allocation, state, step
+
+async def main():
+    own, directory = allocation.current(os.environ), state.StateDirectory(pathlib.Path("offers"))
+    directory.nodes.mkdir(parents=True, exist_ok=True)
+    async with step.running(directory, allocation.addresses(own), allocation.gpus(own), print) as tasks:
+        print(sorted((offer.gpus, offer.processors) for offer in tasks.offers))
+
+asyncio.run(main())
+"""
+LOSING_SRUN = """#!/bin/bash
+[[ " $* " != *" --overlap "* ]] || set -- --gres=gpu:3 "${@/--gpus-per-node=4/--overlap}"
+exec {srun} "$@"
+"""
 TRAIN = "state --workers 2 --nodes 2 --no-standby --max-restarts 9 -- python train.py --json"
 
 
@@ -201,6 +217,46 @@ def test_a_cluster_serves_its_owner_alone_beside_another_on_the_same_host(site):
     site.call("scancel", "--batch", "--signal=USR1", job)
     assert site.exit_code(job) == 0, site.output(job)
     site.until("the end of all its processes", lambda: not site.job_processes())
+
+
+def offers(site, options, **variables):
+    (site.home / "offers.py").write_text(OFFERS)
+    job = site.call("sbatch", "--parsable", *options.split(), "offers.py", **variables).strip()
+    assert site.exit_code(job) == 0, site.output(job)
+    return site.output(job)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--nodes=2 --ntasks-per-node=3 --gpus-per-task=a100:1 -c2", [(3, 6), (3, 6)]),
+        ("--nodes=2 --ntasks=5 --gpus-per-task=1 -c2", [(1, 2), (4, 8)]),
+        ("--nodes=1 --gpus=2 --ntasks-per-gpu=2", [(2, 4)]),
+        ("--nodes=1 --gpus-per-node=2 --cpus-per-gpu=3", [(2, 6)]),
+    ],
+)
+def test_the_task_of_a_host_gets_all_that_the_job_has_there(site, options, expected):
+    # With this variable 22.05 does what later versions do with SLURM_CPUS_PER_TASK.
+    said = offers(site, options, SRUN_CPUS_PER_TASK="2")
+    assert said.endswith(f"{expected}\n")
+    assert ("need --overlap" in said) == (len(set(expected)) > 1)
+
+
+def test_gpus_that_an_overlapping_step_loses_are_got_without_overlap(site):
+    wrapper = site.root / "losing/srun"
+    wrapper.parent.mkdir()
+    wrapper.write_text(LOSING_SRUN.replace("{srun}", program("srun")))
+    wrapper.chmod(0o755)
+    said = offers(site, "--gres=gpu:4", PATH=f"{wrapper.parent}:{site.environ['PATH']}")
+    assert said.endswith("need --overlap.\n[(4, 1)]\n")
+
+
+def test_workers_see_the_gpus_of_all_tasks_and_few_processors_are_warned_of(site):
+    show = "sh -c 'echo sees $CUDA_VISIBLE_DEVICES and $SLURM_CPUS_PER_TASK'"
+    job = site.sbatch("--ntasks-per-node=4 --gpus-per-task=1 -c1", f"gpus --no-code -- {show}")
+    assert site.exit_code(job) == 0, site.output(job)
+    for said in ("slots: 4", "too few processors (4)", "sees 0,1,2,3 and 1"):
+        assert said in site.output(job)
 
 
 def test_a_job_that_slurm_has_forgotten_holds_no_state_directory(site):
