@@ -159,9 +159,6 @@ start_coalescing: Callable[[c10d.ProcessGroup, torch.device], None] = _object(
 end_coalescing: Callable[[c10d.ProcessGroup, torch.device], c10d.Work] = _object(
     Part.GPUS, f"{_GROUP}._end_coalescing"
 )
-all_gather_flat: Callable[[c10d.ProcessGroup, Tensor, Tensor], c10d.Work] = _object(
-    Part.GPUS, f"{_GROUP}._allgather_base"
-)
 
 
 def gloo_options(host: str, timeout_s: float, threads: int) -> Any:

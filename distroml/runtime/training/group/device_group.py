@@ -168,9 +168,7 @@ class DeviceGroup(Group):
         """NCCL needs no copies."""
         self._group.count_parts(copies)
         own = copies.view(self._group.world_size, -1)[0]
-        self._put(
-            "all_gather", lambda: torch_compat.all_gather_flat(self._line, output.view(-1), own)
-        )
+        self._put("all_gather", lambda: self._line.all_gather_single(output.view(-1), own))
 
     def all_reduce(self, values: Tensor) -> None:
         """Sum ``values`` in place, in NCCL's own order."""
