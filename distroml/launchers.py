@@ -82,6 +82,7 @@ _TORCHRUN: Final = _COMMON | _options(
     ),
     ("-r= --redirects= --local-ranks-filter= --logs-specs=", _Effect.NEEDLESS, _OUTPUT),
     ("--duplicate-stdout-filters= --duplicate-stderr-filters=", _Effect.NEEDLESS, _OUTPUT),
+    ("--log-line-prefix-template=", _Effect.NEEDLESS, _OUTPUT),
     ("--event-log-handler=", _Effect.NEEDLESS, "failures are listed by 'distroml incidents'"),
     ("--numa-binding=", _Effect.REFUSED, _BINDING),
     ("--virtual-local-rank", _Effect.REFUSED, "have the script choose its GPU by LOCAL_RANK"),

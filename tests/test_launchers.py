@@ -59,10 +59,15 @@ def test_a_command_becomes_fields_once(typed: str, script: str, fields: dict[str
 
 def test_what_is_dropped_is_named() -> None:
     document, notes = without_launcher(
-        {"script": "torchrun --rdzv-id 7 -r3 --nproc-per-node gpu t.py", **FOUR}
+        {
+            "script": "torchrun --rdzv-id 7 -r3 --log_line_prefix_template x --nproc-per-node gpu t.py",
+            **FOUR,
+        }
     )
     assert document == {"script": "python t.py", **FOUR}
-    assert re.search(r"--rdzv-id.*\n.* -r .*\n.*4 ranks", "\n".join(notes))
+    assert re.search(
+        r"--rdzv-id.*\n.* -r, --log-line-prefix-template .*\n.*4 ranks", "\n".join(notes)
+    )
 
 
 @pytest.mark.parametrize(
