@@ -3,9 +3,12 @@
 import json
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from distroml.host import limits
+from distroml.host.cgroups import Groups
 from tests.deploy.bare_host import bare_host
 from tests.deploy.tools import ROOT, program
 
@@ -53,6 +56,16 @@ def start_service(host):
 
 def test_shellcheck_finds_nothing():
     subprocess.run([program("shellcheck"), FOLDER / "install.sh"], check=True, timeout=120)
+
+
+def test_the_node_may_arrange_a_cgroup_that_an_old_systemd_has_not_marked(tmp_path):
+    own = Groups(2, (tmp_path / "system.slice/distroml-node.service", tmp_path / "system.slice"))
+    own.directories[0].mkdir(parents=True)
+    assert not limits._is_delegated(own)
+    (command,) = re.findall(r"ExecStartPre=-(.*)", (FOLDER / "limits-before-254.conf").read_text())
+    command = command.replace("/sys/fs/cgroup", str(tmp_path)).replace("%n", Path(UNIT).name)
+    subprocess.run(command.split(), check=True)
+    assert limits._is_delegated(own)
 
 
 def test_wrong_options_change_nothing(host):
