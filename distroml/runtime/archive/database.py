@@ -10,7 +10,7 @@ from typing import Final
 import asyncpg
 
 from distroml.errors import ConfigError
-from distroml.runtime.archive import schema
+from distroml.runtime.archive import schema, tls
 
 CONNECT_TIMEOUT_S: Final = 10.0
 TRANSACTION_TIMEOUT_S: Final = 60.0
@@ -104,6 +104,7 @@ class Database:
         connection = await asyncpg.connect(
             self._url,
             password=await asyncio.to_thread(self._password),
+            ssl=await asyncio.to_thread(tls.context_for, self._url),
             timeout=CONNECT_TIMEOUT_S,
             server_settings={
                 "application_name": f"distroml {self._node}",

@@ -11,6 +11,7 @@ from pathlib import Path
 import asyncpg
 
 from distroml.local_cluster import free_ports
+from distroml.security.bootstrap import bootstrap
 from tests.deploy.tools import program
 
 PASSWORD = "p@ss: wörd/#1"
@@ -33,6 +34,12 @@ class Server:
         self._process = self._spawn("initdb", options)
         assert self._process.wait(WAIT_S) == 0, (directory / "log").read_text()
         (self._port,) = free_ports(1)
+        pki = bootstrap(directory / "pki", {"db": ["127.0.0.1"]})
+        self.authority, files = pki.ca, pki.nodes["db"]
+        for source, name in ((files.certificate, "server.crt"), (files.private_key, "server.key")):
+            copy = shutil.copy(source, directory / "data" / name)
+            if self._user:
+                shutil.chown(copy, self._user)
 
     def _spawn(self, name, options):
         command = [self._bin / name, *options.split()]
@@ -44,7 +51,9 @@ class Server:
     def start(self):
         """Unless it runs. After a kill it refuses to start until its old processes have ended."""
         address = f"-h 127.0.0.1 -p {self._port}"
-        settings = "--fsync=off --unix_socket_directories= --dynamic_shared_memory_type=mmap"
+        settings = (
+            "--ssl=on --fsync=off --unix_socket_directories= --dynamic_shared_memory_type=mmap"
+        )
         deadline = time.monotonic() + WAIT_S
         while self._spawn("pg_isready", address).wait(WAIT_S):
             assert time.monotonic() < deadline, (self._directory / "log").read_text()

@@ -78,3 +78,16 @@ async def test_a_server_that_falls_silent_is_given_up(server, monkeypatch):
         with contextlib.suppress(ProcessLookupError):
             os.kill(backend, signal.SIGCONT)
     assert connection.is_closed()
+
+
+async def test_the_authorities_of_the_system_are_trusted_and_a_missing_file_is_named(
+    server, monkeypatch
+):
+    url = f"{server.url}?sslrootcert=system"
+    with pytest.raises(DatabaseError, match="certificate verify failed"):
+        await database_at(url).migrate()
+    monkeypatch.setenv("SSL_CERT_FILE", str(server.authority))
+    with contextlib.closing(database_at(f"{url}&sslmode=verify-full")) as trusting:
+        assert await trusting.migrate()
+    with pytest.raises(DatabaseError, match=r"sslrootcert of database_url, absent\.crt,"):
+        await database_at(f"{server.url}?sslmode=verify-full&sslrootcert=absent.crt").migrate()
