@@ -20,7 +20,7 @@ x-server: &server
 x-node: &node
   <<: [*distroml, *server]
   pull_policy: never # make-secrets builds it
-  shm_size: 1gb
+  shm_size: ${SHM_SIZE:-8gb} # a limit, for data loaders: docs/deploy/image.md
   environment:
     DISTROML_PEERS: a=a:7101,b=b:7101,c=c:7101
     DISTROML_LISTEN: 0.0.0.0:7101

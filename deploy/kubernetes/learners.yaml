@@ -64,7 +64,7 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: {cpu: "2", memory: 4Gi}
-            limits: {memory: 8Gi}
+            limits: {memory: 16Gi} # what is in /dev/shm counts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -77,7 +77,7 @@ spec:
       volumes:
         - {name: credentials, secret: {secretName: distroml-learners, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
-        - {name: shm, emptyDir: {medium: Memory, sizeLimit: 1Gi}} # for data loaders and NCCL
+        - {name: shm, emptyDir: {medium: Memory, sizeLimit: 8Gi}} # for data loaders and NCCL
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
