@@ -1,0 +1,99 @@
+"""Backups of the whole cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from distroml.client.calls.base import Calls, blocking
+from distroml.client.responses import Json
+from distroml.errors import InvalidRequest, NotBuilt, StoreError, Unavailable
+
+if TYPE_CHECKING:
+    from distroml.backup_file import Backup
+
+BACKUP_TIMEOUT_S = 7 * 24 * 3600.0
+"""All files of a cluster may take days; a silent node is abandoned much earlier."""
+_PATH = "/api/cluster/backup"
+
+
+def verify_backup(path: str | os.PathLike[str]) -> Json:
+    """Read all of a backup, and describe it. Raises ``StoreError`` for one that is not whole."""
+    from distroml import backup_file  # with tarfile, which no other command needs
+
+    return _described(backup_file.read(Path(path)))
+
+
+class BackupCalls(Calls):
+    """For admins of the cluster."""
+
+    async def backup(
+        self, path: str | os.PathLike[str], *, files: bool = False, force: bool = False
+    ) -> Json:
+        """Write a backup that only its owner can read. It gets its name once it is verified and durable.
+
+        Args:
+            files: with the files on the nodes' disks; ``missing`` of the answer names those that no node gave.
+            force: replace a file of that name.
+        """
+        target = _target_of(path, force)
+        try:
+            with tempfile.TemporaryDirectory(".part", f".{target.name[:48]}.", target.parent) as at:
+                fetched = Path(at, target.name)
+                params = {"files": str(files).lower()}
+                await self._transport.download(
+                    _PATH, fetched, params=params, timeout_s=BACKUP_TIMEOUT_S
+                )
+                made = await asyncio.to_thread(verify_backup, fetched)
+                await asyncio.to_thread(_publish, fetched, target)
+        except OSError as error:
+            raise StoreError(f"{target} cannot be written: {error.strerror or error}.") from None
+        whole = files and not made["missing"]["count"]
+        note = msgspec.json.encode({"at": made["at"], "index": made["index"], "with_files": whole})
+        noted = False
+        with contextlib.suppress(NotBuilt, Unavailable):  # the file is good all the same
+            await self._transport.call("PUT", _PATH, body=note)
+            noted = True
+        return made | {"noted": noted}
+
+
+class BlockingBackupCalls:
+    """The same for ``Client``."""
+
+    backup = blocking(BackupCalls.backup)
+
+
+def _described(backup: Backup) -> Json:
+    more = {"files": backup.files, "size_bytes": backup.size_bytes, "missing": backup.missing}
+    described: Json = msgspec.to_builtins(msgspec.structs.asdict(backup.header) | more)
+    return described
+
+
+def _target_of(path: str | os.PathLike[str], force: bool) -> Path:
+    target = Path(path).expanduser()
+    if target.exists() and not target.is_file():
+        raise InvalidRequest(f"{target} is not a regular file; name the file to write.")
+    if target.exists() and not force:
+        raise InvalidRequest(f"{target} exists; replace it with --force (in Python, force=True).")
+    return target
+
+
+def _publish(fetched: Path, target: Path) -> None:
+    fetched.chmod(0o600)
+    _sync(fetched)
+    fetched.replace(target)
+    _sync(target.parent)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
