@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml import launchers
 from distroml.errors import UNDECODABLE, InvalidSpec
 from distroml.labels import Group, Notes, Params, Tags, with_plain_tags
+from distroml.node_labels import Selector
 from distroml.projects import DEFAULT_PROJECT
 from distroml.spec_checks import DATASET_OPTIONS as DATASET_OPTIONS
 from distroml.spec_checks import MODEL_OPTIONS as MODEL_OPTIONS
@@ -490,6 +491,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         ]
         | None
     ) = None
+    node_selector: Selector = ""
 
     @property
     def backend(self) -> str:

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.misspelt import MAX_SHOWN, field_types, meant
+from distroml.node_labels import check_selector
 from distroml.spec_datasets import check_dataset, check_transform, dataset_text, is_built_in
 from distroml.spec_scripts import check_script
 from distroml.spec_strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
@@ -122,6 +123,7 @@ def check(spec: JobSpec) -> None:
     """Check what types cannot say: choices, combinations and features that are not built."""
     check_script(spec)
     check_tracking(spec.tracking)
+    check_selector(spec.node_selector)
     _check_backend(spec)
     _check_choices(spec)
     check_dataset(spec)

@@ -28,7 +28,7 @@ _FOR_SCRIPTS: Final = frozenset(
 _FOR_ALL: Final = frozenset(
     {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority", "preemptible"}
     | {"project", "tags", "notes", "group", "params", "webhook", "tracking", "compression"}
-    | {"hang_limit_s", "after"}
+    | {"hang_limit_s", "after", "node_selector"}
 )
 _PARTS: Final = frozenset(
     {

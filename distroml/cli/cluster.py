@@ -9,7 +9,7 @@ from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
 from distroml.client.sizes import size
-from distroml.model import NodeStatus
+from distroml.model import GONE, NodeStatus
 
 
 def nodes(*, ctx: Ctx) -> int:
@@ -73,8 +73,8 @@ def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx:
     """Move a node's workers elsewhere after a whole step; it gets no new ones, also after a restart, until --undo.
 
     Args:
-        node: name of the node.
-        undo: let it have workers again.
+        node: name of the node; it may be down.
+        undo: let it have workers again, also if it was set aside.
         deadline: such as 2m. Workers get that time to save, and end also if they have nowhere to go.
     """
     deadline_s = None if deadline is None else parse_duration(deadline, "--deadline")
@@ -99,6 +99,7 @@ def print_nodes(page: Json) -> None:
             "MEMORY",
             "HTTP",
             "RANKS AT",
+            "LABELS",
             "REASON",
         ),
         (
@@ -112,6 +113,7 @@ def print_nodes(page: Json) -> None:
                 _memory(row),
                 row["http"],
                 _ranks_at(row),
+                _labels(row),
                 _reason(row),
             )
             for row in page["nodes"]
@@ -129,6 +131,11 @@ def _ranks_at(row: Json) -> str | None:
     return f"{at}, cut off from {'all others' if apart == ['*'] else ', '.join(apart)}"
 
 
+def _labels(row: Json) -> str | None:
+    labels = row.get("labels", {})
+    return ",".join(f"{name}={value}" if value else name for name, value in labels.items()) or None
+
+
 def _memory(node: Json) -> str:
     """Used and total memory; older nodes do not report the total."""
     used, limit = size(node["memory_bytes"]), node.get("memory_limit_bytes")
@@ -144,7 +151,10 @@ def _reason(row: Json) -> str:
     if unfit:
         return f"cannot start workers: {unfit}"
     left = f"{row['notice_s']:.0f} s left" if row.get("notice_s") else ""
-    return "; ".join(filter(None, (row["reason"], left, warning)))
+    is_down = row["status"] in GONE
+    drained = "drained, also when it comes back" if row.get("drained") and is_down else ""
+    aside = (row.get("set_aside") or {}).get("reason")
+    return "; ".join(filter(None, (aside, row["reason"], drained, left, warning)))
 
 
 def _percent(value: float | None) -> str | None:

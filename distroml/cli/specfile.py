@@ -108,11 +108,12 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
 
 
 def _types(*, has_program: bool) -> Types:
-    """The field types. Variables and tags stay text as typed: 1.10 is not 1.1."""
+    """The field types. Variables, tags and labels stay text as typed: 1.10 is not 1.1."""
     return value_types(JobSpec, has_program=has_program) | {
         "env.*": str,
         "tags": str,
         "tags.*": str,
+        "node_selector.*": str,
     }
 
 

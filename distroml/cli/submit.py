@@ -35,6 +35,7 @@ class Options:
         workers: number of ranks.
         min_workers: fewest ranks to run with while slots are missing.
         nodes: over how many nodes the ranks of a script are spread; 1: never more than one; default: as few as possible.
+        node_selector: labels that its nodes must have, such as gpu=a100 or 'zone in (a,b)'; may be repeated.
         memory: limit of each worker, such as 8GiB.
         cpus: limit of each worker's processor time, in processors.
         name: of the job; default: that of the script.
@@ -65,6 +66,7 @@ class Options:
     workers: int | None = None
     min_workers: int | None = None
     nodes: int | None = None
+    node_selector: Annotated[Repeated, Parameter(name=("--node-selector", "--selector"))] = None
     memory: str | None = None
     cpus: float | None = None
     name: str | None = None
@@ -99,6 +101,7 @@ class Options:
             "resources.min_workers": self.min_workers,
             "resources.memory_bytes": _memory_bytes(self.memory),
             "resources.cpus": self.cpus,
+            "node_selector": ",".join(self.node_selector) if self.node_selector else None,
             "name": self.name,
             "project": self.project,
             "group": self.group,

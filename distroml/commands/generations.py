@@ -73,6 +73,8 @@ class FailGeneration(Failure, frozen=True, gc=False, kw_only=True):
     cause: Cause
     reason: str
     backoff_s: float
+    ruled_out: tuple[str, ...] = ()
+    """Replaces ``Job.ruled_out``."""
 
 
 class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):

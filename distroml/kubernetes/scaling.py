@@ -36,6 +36,7 @@ class Node(Struct, frozen=True, kw_only=True):
     slots: int
     slots_used: int = 0
     unfit: str = ""
+    set_aside: dict[str, object] | None = None
     draining: bool = False
     """It is shutting down."""
 
@@ -65,7 +66,7 @@ def other_slots(nodes: Sequence[Node]) -> int:
 
 def _others(nodes: Sequence[Node]) -> list[Node]:
     usable = (node for node in nodes if node.status is NodeStatus.ALIVE and not node.unfit)
-    return [node for node in usable if node.ordinal is None]
+    return [node for node in usable if node.ordinal is None and not node.set_aside]
 
 
 def _to_hold(bounds: Bounds, sizes: Sequence[int], nodes: Sequence[Node]) -> int:
@@ -101,6 +102,10 @@ def needed(
         one_node: the slots of each job that waits for them on one node. What several nodes have left is of no use to it.
     """
     for_jobs = math.ceil((slots_wanted - other_slots(nodes)) / bounds.learner_slots)
+    for ordinal in sorted(
+        one.ordinal for one in nodes if one.set_aside and one.ordinal is not None
+    ):
+        for_jobs += ordinal < for_jobs
     for_jobs = max(for_jobs, _to_hold(bounds, one_node, nodes))
     busy = {node.name for node in nodes if node.slots_used} | with_workers
     kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)

@@ -143,6 +143,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """The job that its specification's ``after`` names has yet to complete. Until then it is not in line for slots."""
     arithmetic: int = FIRST_ARITHMETIC
     """Fixed when its first generation is formed, so that no upgrade changes its result."""
+    ruled_out: tuple[str, ...] = ()
+    """Nodes on which its error would only come again, so that it waits for others."""
 
     @property
     def needs(self) -> str | None:

@@ -7,6 +7,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from distroml.model.generations import Member
+from distroml.model.standing import Standing
 
 
 class NodeStatus(StrEnum):
@@ -41,6 +42,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     """The incarnation whose agent spawned the workers that run there; 0: this one."""
     drain_deadline: float | None = None
     """When the drain must have emptied it, in Unix seconds of the node's own clock."""
+    standing: Standing = Standing()
 
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""

@@ -41,12 +41,16 @@ async def test_a_bad_request_drains_nothing(
 
 
 @pytest.mark.parametrize("gone", [NodeStatus.LOST, NodeStatus.LEFT])
-async def test_a_node_that_is_gone_cannot_be_drained(api: Api, gone: NodeStatus) -> None:
+async def test_a_node_that_is_gone_is_drained_when_it_comes_back(
+    api: Api, gone: NodeStatus
+) -> None:
     command = c.SetNodeStatus(name="a", incarnation=1, status=gone, reason="silent for 3.1 s")
     await api.node.propose(command, 1.0)
-    refused = await api.call("POST", PATH, json={})
-    assert refused.status == 409
-    assert "silent for 3.1 s" in refused.json["detail"]
+    answer = await api.call("POST", PATH, json={})
+    (shown,) = [node for node in answer.json["nodes"] if node["name"] == "a"]
+    assert (shown["status"], shown["drained"]) == (gone, True)
+    await api.node.propose(c.RegisterNode(name="a", incarnation=2, http="", slots=2), 1.0)
+    assert api.node.state().nodes["a"].status is NodeStatus.DRAINING
 
 
 @pytest.mark.parametrize("gone", [NodeStatus.LOST, NodeStatus.LEFT])

@@ -55,7 +55,6 @@ class ClusterCalls(Calls):
 
         Raises:
             NotFound: there is no such node.
-            Conflict: it is to be drained and is lost or has left.
         """
         body = msgspec.json.encode(
             {"drain": not undo} | ({} if deadline_s is None else {"deadline_s": deadline_s})

@@ -22,6 +22,7 @@ from distroml.consensus.handlers.change import (
     told,
     updated,
 )
+from distroml.consensus.handlers.standing import STANDING_LEVEL, after_completion, after_failure
 from distroml.consensus.state import MAX_INCIDENTS, ClusterState
 from distroml.model import (
     ASSIGNED,
@@ -241,7 +242,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
     )
     counted = command.cause.kind not in BLAMELESS
     strikes = 0 if job.made_progress(command.highest_step, command.observed_at) else job.strikes
-    return moved(
+    change = moved(
         state,
         job,
         context,
@@ -254,7 +255,9 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         highest_step=max(job.highest_step, command.highest_step),
         backoff_s=command.backoff_s,
         incidents=_with_incident(job, context, command, command.reason),
+        ruled_out=command.ruled_out if state.level >= STANDING_LEVEL else (),
     )
+    return after_failure(change, context, job.job_id)
 
 
 def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> Change:
@@ -276,7 +279,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         and (command.status is S.COMPLETED or restarts.is_told(job.generation))
     ):
         reason = restarts.at_the_end(reason, job.generation)
-    return moved(
+    change = moved(
         state,
         job,
         context,
@@ -287,6 +290,9 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         result=result,
         incidents=_with_incident(job, context, command, command.reason),
     )
+    if command.status is S.COMPLETED:
+        return after_completion(change, context, job)
+    return after_failure(change, context, job.job_id) if command.cause else change
 
 
 def _limit_run(state: ClusterState, context: Context, command: c.LimitRun) -> Change:

@@ -25,7 +25,7 @@ from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
 from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views import cluster as views
-from distroml.model import GONE, NodeStatus
+from distroml.model import NodeStatus
 from distroml.runtime.coordinator.demand import demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
@@ -84,7 +84,9 @@ async def get_nodes(call: Call, query: Read) -> web.StreamResponse:
     """All nodes."""
     services = call.services
     raft = services.raft()
-    shown = views.node_views(services.state(), services.observed(), raft, services.name)
+    shown = views.node_views(
+        services.state(), services.observed(), raft, services.name, call.caller
+    )
     return json_response(shown)
 
 
@@ -150,7 +152,10 @@ class DrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def post_drain(call: Call, query: Query) -> web.StreamResponse:
-    """Have a node's ranks moved elsewhere after a whole step, or let it have some again, also one that is gone."""
+    """Have a node's ranks moved elsewhere after a whole step, or let it have some again if it is drained or set aside.
+
+    Both hold for a node that is down, when it comes back.
+    """
     shape = '{"drain": true} or {"drain": false}'
     wish = await _wish(call, DrainRequest, shape=shape, field="drain")
     services, name = call.services, call.request.match_info["name"]
@@ -158,8 +163,6 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
     if node is None:
         known = ", ".join(sorted(services.state().nodes)) or "none"
         raise NotFound(f"There is no node '{name[:100]}'; there are: {known}.")
-    if wish.drain and node.status in GONE:
-        raise Conflict(f"Node '{name}' is {node.status} ({node.reason}); it has no ranks.")
     command = SetNodeStatus(
         name=name,
         incarnation=node.incarnation,

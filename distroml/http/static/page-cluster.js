@@ -125,8 +125,9 @@ function jobTable(jobs, chosen, toggle) {
 
 function nodeCard(node) {
   const alive = node.status === "ALIVE";
-  const troubled = alive && (node.unfit || !(node.connected || node.self));
+  const troubled = alive && (node.unfit || node.set_aside || !(node.connected || node.self));
   const linked = !node.self && /^https?:/.test(node.http);
+  const labels = Object.entries(node.labels ?? {}).map(([name, value]) => (value ? `${name}=${value}` : name));
   const used = `${node.slots_used} of ${node.slots} slots`;
   const marks = Array.from({ length: Math.min(node.slots, MAX_SLOT_MARKS) }, (_, i) =>
     el("i", { class: i < node.slots_used && "on" }),
@@ -141,11 +142,14 @@ function nodeCard(node) {
       el("h2", {}, linked ? el("a", { href: node.http, title: "Open this node's dashboard" }, node.name) : node.name),
       node.leader && pill("leader", "go"),
       spacer(),
+      node.drained && node.status !== "DRAINING" && pill("drained"),
       !alive && pill(node.status),
     ),
     node.slots ? el("div", { class: "slots", "aria-hidden": true }, marks) : note("runs no workers"),
     note(joined(node.slots && used, `incarnation ${node.incarnation}`, `log ${count(node.applied_index)}`)),
     note(alive ? loadOf(node) || "no report yet" : node.reason),
+    labels.length > 0 && note(joined(...labels)),
+    node.set_aside && el("div", { class: "small alert" }, node.set_aside.reason),
     node.unfit && el("div", { class: "small alert" }, `Cannot start workers: ${node.unfit}`),
     node.torch_warning && el("div", { class: "small alert" }, node.torch_warning),
   );

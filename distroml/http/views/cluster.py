@@ -7,11 +7,14 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
 from distroml.model import Node, NodeStatus
+from distroml.model.inventory import Inventory
 from distroml.reports import StepTiming
+from distroml.runtime.coordinator.shortfall import named
 
 MemoryUsed = Annotated[int | None, Meta(description="in use of what the node may use")]
 MemoryLimit = Annotated[
@@ -21,6 +24,16 @@ CpuUse = Annotated[
     float | None, Meta(description="use of the processor time that the node may have")
 ]
 Cpus = Annotated[float | None, Meta(description="processors' worth of time that the node may have")]
+
+
+class SetAsideView(Struct, frozen=True, kw_only=True):
+    """Why a node gets no new ranks, until its drain is undone."""
+
+    reason: str
+    projects: Annotated[list[str], Meta(description="whose jobs stay away; '*': all")]
+    jobs: Annotated[
+        list[str], Meta(description="those that failed there, as far as the caller may see them")
+    ]
 
 
 class NodeView(Struct, frozen=True, kw_only=True):
@@ -45,6 +58,21 @@ class NodeView(Struct, frozen=True, kw_only=True):
     torch_warning: Annotated[
         str, Meta(description="why some jobs may fail with its torch; empty where nothing is known")
     ] = ""
+    drained: Annotated[
+        bool, Meta(description="by request, whatever its status; it lasts until it is undone")
+    ] = False
+    set_aside: Annotated[
+        SetAsideView | None, Meta(description="null: not for any project that the caller may see")
+    ] = None
+    labels: Annotated[dict[str, str], Meta(description="as it last reported them")] = {}
+    gpus: Annotated[int | None, Meta(description="null: not known")] = None
+    packages: Annotated[
+        dict[str, bool], Meta(description="whether it has these optional packages")
+    ] = {}
+    secrets: Annotated[
+        dict[str, list[str]] | None,
+        Meta(description="their names, for each project that the caller may see; null: not known"),
+    ] = None
     draining: bool
     notice_s: Annotated[
         float | None,
@@ -172,7 +200,11 @@ class ReadyView(Struct, frozen=True):
 
 
 def node_views(
-    state: ClusterState, observed: Mapping[str, ObservedNode], raft: RaftView, self_name: str
+    state: ClusterState,
+    observed: Mapping[str, ObservedNode],
+    raft: RaftView,
+    self_name: str,
+    caller: Caller,
 ) -> NodeList:
     """All registered nodes by name."""
     used = state.slots_used()
@@ -180,6 +212,7 @@ def node_views(
     for name, node in sorted(state.nodes.items()):
         seen = _current(node, observed)
         report = seen.report if seen else None
+        has = report.inventory if report else Inventory()
         views.append(
             NodeView(
                 name=name,
@@ -197,6 +230,12 @@ def node_views(
                 ready=report.ready if report else False,
                 unfit=report.unfit if report else "",
                 torch_warning=report.torch_warning if report else "",
+                drained=node.drained,
+                set_aside=_set_aside(node, caller),
+                labels=has.labels,
+                gpus=has.gpus,
+                packages=has.packages,
+                secrets=_secret_names(has, caller),
                 draining=report.draining if report else node.status is NodeStatus.DRAINING,
                 notice_s=report.notice_s if report and node.status is NodeStatus.DRAINING else None,
                 applied_index=report.applied_index if report else None,
@@ -211,6 +250,29 @@ def node_views(
             )
         )
     return NodeList(views)
+
+
+def _set_aside(node: Node, caller: Caller) -> SetAsideView | None:
+    standing = node.standing
+    is_for_all = ALL_PROJECTS in standing.aside_for
+    projects = [one for one in standing.aside_for if is_for_all or caller.may(Role.READ, one)]
+    if not projects:
+        return None
+    failed = (one for one in standing.failed_jobs if standing.is_aside_for(one.project))
+    jobs = [one.job_id for one in failed if caller.may(Role.READ, one.project)]
+    whom = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
+    which = f" ({named(jobs)})" if jobs else ""
+    reason = (
+        f"set aside{whom}: different jobs failed here and then ran on other nodes{which}. "
+        f"'distroml drain {node.name} --undo' takes it back"
+    )
+    return SetAsideView(reason=reason, projects=projects, jobs=jobs)
+
+
+def _secret_names(has: Inventory, caller: Caller) -> dict[str, list[str]] | None:
+    if has.secrets is None:
+        return None
+    return {one: list(names) for one, names in has.secrets.items() if caller.may(Role.READ, one)}
 
 
 def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> WorkerList:
@@ -250,7 +312,8 @@ def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) ->
     for name, node in sorted(state.nodes.items()):
         seen = _current(node, observed)
         unfit = seen is not None and seen.report.unfit
-        offered = node.slots if node.status is NodeStatus.ALIVE and not unfit else 0
+        serves = node.status is NodeStatus.ALIVE and not node.standing.is_aside_for(ALL_PROJECTS)
+        offered = node.slots if serves and not unfit else 0
         busy = used.get(name, 0)
         total += offered
         taken += min(busy, offered)

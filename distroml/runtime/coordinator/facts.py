@@ -66,6 +66,8 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     return_wait_s: float = 60.0
     """How long a lost node's slots keep a job's place at the head of the queue; counted from the loss (wall clock), but
     never longer than this from when the leader saw it."""
+    other_host_wait_s: float = 600.0
+    """How long a run waits for slots on other nodes than those on which it kept failing."""
     backoff_base_s: float = 0.1
     """Pause before the first restart of a run that made no progress; doubles with each further such
     restart."""

@@ -43,7 +43,8 @@ from distroml.runtime.coordinator.evidence import (
 from distroml.runtime.coordinator.facts import seats, sighting_of
 from distroml.runtime.coordinator.failure_detector import Health
 from distroml.runtime.coordinator.hang import find_hang, find_idle, find_mute
-from distroml.runtime.coordinator.incurable import incurable
+from distroml.runtime.coordinator.incurable import incurable, may_be_the_hosts, untried
+from distroml.runtime.coordinator.retries import is_last_chance, still_ruled_out, to_rule_out
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
@@ -101,7 +102,12 @@ def fail_generation(
     hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
     if job.spec.script is not None:
         hopeless = hopeless or scripts.hopeless(run, verdict, highest_step)
-    if hopeless is not None:
+    cause = verdict.cause
+    tries_others = may_be_the_hosts(job, cause) if hopeless else is_last_chance(job, cause, strikes)
+    ruled_out = to_rule_out(turn, job, cause) if tries_others and not blameless else ()
+    if hopeless is not None and not ruled_out:
+        if cause.node in job.ruled_out:
+            hopeless = untried(hopeless, turn.settings.other_host_wait_s)
         return [*marks, finish(run, JobStatus.FAILED, hopeless, because=verdict)]
     if strikes >= job.spec.max_restarts and not blameless:
         return [*marks, _give_up(run, strikes, reason, verdict)]
@@ -115,6 +121,7 @@ def fail_generation(
         highest_step=highest_step,
         reason=reason,
         backoff_s=0.0 if at_once or progressed else _backoff_s(turn, job),
+        ruled_out=ruled_out or still_ruled_out(job),
     )
     return [*marks, Decision(action=command, reason=reason)]
 

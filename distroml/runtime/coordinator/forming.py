@@ -22,6 +22,7 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
+from distroml.runtime.coordinator.eligibility import barred_for
 from distroml.runtime.coordinator.evidence import MAX_REASON_BYTES, clip
 from distroml.runtime.coordinator.facts import (
     Facts,
@@ -35,6 +36,7 @@ from distroml.runtime.coordinator.node_survey import Survey
 from distroml.runtime.coordinator.occupancy import may_go_on
 from distroml.runtime.coordinator.owners import OWNERS_LEVEL, Ownership, ownership
 from distroml.runtime.coordinator.placement import Placement, Request, describe, side_by_side
+from distroml.runtime.coordinator.retries import avoided_by, should_leave
 from distroml.runtime.layout.placement import has_pieces, layout_of
 
 MAX_NAMED_NODES = 8
@@ -49,6 +51,9 @@ def request_of(
     recovering = job.status is JobStatus.RECOVERING
     resources = job.spec.resources
     left = _left_of(job, facts, seen) if recovering else ()
+    waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
+    barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
+    avoided = avoided_by(job) if job.incidents else ()
     return Request(
         job_id=job.job_id,
         workers=resources.workers,
@@ -68,6 +73,10 @@ def request_of(
         gpus=takes_gpus(job.spec),
         admitted=usage_of(job).slots,
         nominated=nominated,
+        barred=barred.nodes,
+        barred_why=barred.why,
+        avoided=avoided,
+        leaves=recovering and should_leave(job) and not _has_state_on(job, left, avoided[0]),
     )
 
 
@@ -89,6 +98,11 @@ def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
         for name, fact in workers_of(job, facts)
         if name in incarnations and may_go_on(fact, name, job)
     )
+
+
+def _has_state_on(job: Job, left: _Left, node: str) -> bool:
+    here = (fact for member, fact in left if member.node == node)
+    return job.spec.script is None and any(map(_has_state, here))
 
 
 def has_unsaved_steps(turn: Turn, job: Job) -> bool:

@@ -4,7 +4,7 @@ or repeatedly.
 Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader decides
 alike. A retry costs little, and giving up too early costs the run. So in doubt the run is tried
 again: whatever may be transient (memory, disks, the network, other processes) keeps its restarts,
-and so does every failure without an exception.
+and so does every failure without an exception. Whether other hosts are tried first is up to ``retries``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 
 from msgspec.structs import replace
 
+from distroml.dataset_tasks import REFUSED_EXIT, runs_the_program
 from distroml.errors import InvalidDataset, InvalidSpec, all_kinds
 from distroml.model import BLAMELESS, Cause, FailureKind, Job
 
@@ -44,6 +45,13 @@ _MOMENTARY = re.compile(
     re.IGNORECASE,
 )
 """Error messages that indicate a transient fault."""
+_OF_A_HOST = re.compile(
+    r"\bnode\b|no such file|not found|not exist|is missing|no files|permission|pip install|\bimport|no module"
+    r"|cannot be (read|opened|listed)",
+    re.IGNORECASE,
+)
+"""What a refusal says if it is about something that another host may have."""
+_NO_RETRY = re.compile(r"(, so|;) no retry can help\Z")
 _CHANGING = (
     (re.compile(r"\b0x[0-9a-f]+\b", re.IGNORECASE), "0x…"),
     (
@@ -95,6 +103,21 @@ def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
     return None
 
 
+def may_be_the_hosts(job: Job, cause: Cause) -> bool:
+    """Whether an error that would only come again on its host might not come on another."""
+    error = cause.error or ""
+    is_refusal = error.startswith(_WRONG_SPEC) or _WRONG_DATA.match(error) is not None
+    if is_refusal or runs_the_program(job.spec):
+        return _OF_A_HOST.search(error) is not None
+    # A script that exits with code 78 has said itself that it is not to be tried again.
+    return cause.kind is FailureKind.ERROR and cause.exit_code != REFUSED_EXIT
+
+
+def untried(hopeless: str, waited_s: float) -> str:
+    """The reason of a run that ends although other hosts might have helped."""
+    return f"{_NO_RETRY.sub('', hopeless)}; other nodes had no room for it within {waited_s:.0f} s"
+
+
 def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
     """Whether the run failed with the same error at the same step, and has not got past that since."""
     reached = highest_step
@@ -102,7 +125,7 @@ def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
         # Others may have completed the step that this rank failed after.
         if cause.step is None or reached > cause.step + 1:
             return False
-        if incident.cause.step == cause.step and _are_the_same(incident.cause, cause):
+        if incident.cause.step == cause.step and are_the_same(incident.cause, cause):
             return True
         reached = incident.highest_step
     return False
@@ -116,11 +139,12 @@ def _keeps_coming(job: Job, cause: Cause) -> bool:
     failures = [one.cause for one in job.incidents if one.cause.kind not in BLAMELESS]
     last = failures[1 - MAX_SAME_IN_A_ROW :]
     return len(last) == MAX_SAME_IN_A_ROW - 1 and all(
-        _are_the_same(one, cause) and not _is_momentary(one) for one in last
+        are_the_same(one, cause) and not _is_momentary(one) for one in last
     )
 
 
-def _are_the_same(one: Cause, other: Cause) -> bool:
+def are_the_same(one: Cause, other: Cause) -> bool:
+    """Whether two failures had one error, wherever and whenever."""
     if one.kind is not other.kind:
         return False
     nodes = tuple({node for node in (one.node, other.node) if node})

@@ -13,7 +13,9 @@ from msgspec import Struct
 from distroml.commands import SetNodeStatus
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, FailureKind, Member, Node, NodeStatus
+from distroml.model.inventory import Inventory
 from distroml.reports import NodeReport
+from distroml.runtime.coordinator.eligibility import Barred
 from distroml.runtime.coordinator.facts import (
     Facts,
     NodeFacts,
@@ -24,6 +26,7 @@ from distroml.runtime.coordinator.facts import (
     reported_to_hold,
 )
 from distroml.runtime.coordinator.failure_detector import Health
+from distroml.runtime.coordinator.needs import Needs
 from distroml.runtime.coordinator.occupancy import (
     assigned_places,
     leftover_workers,
@@ -91,6 +94,12 @@ class NodeView(Struct, frozen=True, kw_only=True):
         return self.report.unfit if self.report is not None else ""
 
     @property
+    def inventory(self) -> Inventory:
+        """What it last said that it has."""
+        report = self.report or self.returned
+        return report.inventory if report else Inventory()
+
+    @property
     def speaks(self) -> bool:
         """Whether its report describes what runs there now."""
         gone = self.status in (NodeStatus.LOST, NodeStatus.LEFT)
@@ -104,10 +113,16 @@ class Survey(Struct, frozen=True, kw_only=True):
     hosts: tuple[Host, ...]
     unheard: tuple[str, ...]
     """Nodes whose first report or reachability results must arrive before anything is placed."""
-    returning_slots: int
+    returning: dict[str, int]
     """Slots of nodes that cannot get work now but may be back soon."""
     freeing: tuple[str, ...] = ()
     """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
+    barred: dict[tuple[Needs, frozenset[str]], Barred] = {}
+    """What ``eligibility`` has found in this turn: hundreds of jobs have few kinds of needs."""
+
+    @property
+    def returning_slots(self) -> int:
+        return sum(self.returning.values())
 
     @property
     def without_slots(self) -> list[str]:
@@ -192,7 +207,7 @@ def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSett
         views=views,
         hosts=hosts,
         unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
-        returning_slots=sum(v.node.slots for v in absent.values() if _may_return(v, now, settings)),
+        returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
         freeing=tuple(n for n, v in views.items() if _frees(v, free.get(n, 0) + used.get(n, 0))),
     )
 
@@ -301,7 +316,7 @@ def _may_return(view: NodeView, now: Now, settings: ReconcilerSettings) -> bool:
         return False
     if view.status is NodeStatus.ALIVE:
         return True
-    if view.status is not NodeStatus.LOST:
+    if view.status is not NodeStatus.LOST or view.node.drained:
         return False
     seen_lost_s = now.monotonic_s - view.sighting.status_since_s
     lost_s = max(seen_lost_s, now.wall_s - view.node.changed_at)

@@ -77,6 +77,10 @@ class Request(Struct, frozen=True, kw_only=True):
     barred: frozenset[str] = frozenset()
     """Nodes on which it cannot run (``eligibility``)."""
     barred_why: str = ""
+    avoided: tuple[str, ...] = ()
+    """Nodes on which it failed, the latest first (``retries``)."""
+    leaves: bool = False
+    """It may give up its survivors on the first of these."""
 
     @property
     def least(self) -> int:
@@ -105,9 +109,35 @@ def place_alike(
 ) -> Placement | None:
     """Where the ranks of one job go if all workers must have the same version, and their nodes be in one of the ``groups``.
 
-    Prefer the placement that keeps the most survivors, then the one with the most ranks, then the
-    newest version.
+    It does without as many of the nodes that it avoids as it can at no loss.
     """
+    hosts = list(hosts)
+    usual = _best(request, hosts, groups)
+    for count in range(len(request.avoided) if usual else 0, 0, -1):
+        avoided, left = request.avoided[:count], request.avoided[: int(request.leaves)]
+        others = [
+            replace(host, closed=True) if host.node in avoided else host
+            for host in hosts
+            if host.node not in left
+        ]
+        placed = _best(request, others, groups)
+        if usual and placed and _is_as_good(request, placed, usual):
+            return placed
+    return usual
+
+
+def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
+    """As large, with as many survivors unless it leaves them, and for a script on no more nodes."""
+    if len(placed.members) < len(usual.members):
+        return False
+    if len(placed.joining) > len(usual.joining) and not request.leaves:
+        return False
+    now, before = ({member.node for member in one.members} for one in (placed, usual))
+    return request.nodes is None or len(now) <= max(len(before), request.nodes)
+
+
+def _best(request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]) -> Placement | None:
+    """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
     found = (place(request, pool) for pool in _pools(request, hosts, groups))
     return max(
         (placement for placement in found if placement is not None),

@@ -16,9 +16,11 @@ from distroml.consensus.usage import of_workers, spares_of, takes_gpus, workers_
 from distroml.model import Job, JobStatus, Member
 from distroml.runtime.coordinator.company import in_company
 from distroml.runtime.coordinator.decisions import Turn
+from distroml.runtime.coordinator.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.facts import sighting_of
 from distroml.runtime.coordinator.fair_share import Tenant
 from distroml.runtime.coordinator.holders import affinity_of, hold_all_pieces
+from distroml.runtime.coordinator.node_survey import Survey
 from distroml.runtime.coordinator.placement import Host, Placement, place_spares, resize, without
 from distroml.runtime.coordinator.worker_versions import free_slots, of_version
 
@@ -35,12 +37,14 @@ class _Room:
         self._free = free_slots(hosts.values())
         self._all_connect = not any(host.apart for host in hosts.values())
 
-    def open_to(self, job: Job) -> _Room:
+    def open_to(self, job: Job, survey: Survey) -> _Room:
         """The part that a running job may use; a view that is not to be taken from."""
-        if not job.spec.resources.one_node or job.generation is None:
-            return self
-        node = job.generation.members[0].node
-        return _Room({node: self.hosts[node]} if node in self.hosts else {})
+        room = self
+        if job.spec.resources.one_node and job.generation is not None:
+            node = job.generation.members[0].node
+            room = _Room({node: self.hosts[node]} if node in self.hosts else {})
+        barred = barred_for(job, survey).nodes
+        return _Room(closed_to(barred, room.hosts)) if barred else room
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
         """The nodes that have this worker version and can connect with ``members``."""
@@ -85,7 +89,9 @@ def changes(turn: Turn) -> dict[str, Placement]:
     found: dict[str, Placement] = {}
     for job in jobs:
         tenant = tenants[job.project]
-        own = room.open_to(job)
+        if not _may_change(turn, job):
+            continue
+        own = room.open_to(job, turn.survey)
         placement = _moved(turn, job, own) or _grown(turn, job, own, tenant)
         if placement is not None and job.generation is not None:
             room.take(m for m in placement.members if m.rank in placement.joining)
@@ -108,7 +114,7 @@ def _spare_changes(
         assert job.generation is not None  # only settled jobs are looked at
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
         wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
-        spares = _spares(turn, job, room.open_to(job), wanted)
+        spares = _spares(turn, job, room.open_to(job, turn.survey), wanted)
         room.take(spares)
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         if _places(spares) != _places(job.generation.spares):
@@ -128,6 +134,11 @@ def _is_settled(turn: Turn, job: Job) -> bool:
     views = [turn.survey.views.get(member.node) for member in generation.members]
     heard = all(view is not None and view.speaks for view in views)
     return heard and job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
+
+
+def _may_change(turn: Turn, job: Job) -> bool:
+    members = job.generation.members if job.generation else ()
+    return len(members) < job.spec.resources.workers or any(map(turn.survey.to_move, members))
 
 
 def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:

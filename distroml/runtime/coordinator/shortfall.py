@@ -44,6 +44,12 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
+def named(nodes: Sequence[str]) -> str:
+    """Such as ``a, b, c, d and 7 more``."""
+    more = len(nodes) - MAX_NAMED
+    return ", ".join(nodes[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
 def absent(unfit: Sequence[str]) -> str:
     """Why nodes offer nothing, a sentence for each; the last ones are only counted."""
     more = len(unfit) - MAX_NAMED

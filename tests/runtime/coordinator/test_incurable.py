@@ -145,7 +145,7 @@ def test_momentary_errors_do_not_end_a_run_however_often_they_come_in_a_row() ->
 
 
 def test_a_killed_worker_in_between_does_not_hide_that_it_is_the_same_error() -> None:
-    scene = again(running(), "KeyError: 1")
+    scene = again(Scene("a").running("a", "a", max_restarts=100), "KeyError: 1")
     for _ in range(3):
         scene.train(step=5)
         scene.dies(0)
@@ -167,11 +167,11 @@ def test_what_no_exception_told_is_tried_again() -> None:
 def test_a_wrong_specification_ends_the_run_at_its_first_failure(kind: str) -> None:
     scene = Scene("a", "b").starting("a", "b")
     scene.train(step=0, phase=WorkerPhase.CONNECTING)
-    scene.fails(1, f"{kind}: entrypoint: there is no module 'traine'.")
+    scene.fails(1, f"{kind}: model_options: 'widht' is unknown.")
     decisions = scene.step()
     assert names(decisions) == ["FinishRun"]
     assert reasons(decisions) == [
-        f"{kind}: entrypoint: there is no module 'traine' (worker 1 on node b); the specification is wrong, "
+        f"{kind}: model_options: 'widht' is unknown (worker 1 on node b); the specification is wrong, "
         "so no retry can help"
     ]
     assert scene.job().incidents[-1].cause.kind is FailureKind.ERROR

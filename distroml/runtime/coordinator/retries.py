@@ -1,0 +1,62 @@
+"""Takes the retries of a job away from the hosts on which it failed. Pure.
+
+A job *avoids* such a host: it goes there only if it would otherwise wait or be smaller. Where it would be given up, it *rules
+out* the hosts that had the error instead, and waits for others, if there are any that could hold it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from distroml.consensus.handlers.standing import STANDING_LEVEL
+from distroml.model import Cause, Job
+from distroml.model.standing import host_faults
+from distroml.runtime.coordinator.decisions import Turn
+from distroml.runtime.coordinator.eligibility import barred_for, fits_without
+from distroml.runtime.coordinator.incurable import are_the_same
+
+MAX_HOSTS: Final = 8
+"""That a job avoids, and that one error is tried on."""
+MAX_IN_PLACE: Final = 3
+"""Failures in a row on one host after which a job leaves it although it makes progress there."""
+
+
+def avoided_by(job: Job) -> tuple[str, ...]:
+    """The hosts on which it failed, the latest first."""
+    latest_first = (name for name, _ in reversed(host_faults(job.incidents)))
+    return tuple(dict.fromkeys(latest_first))[:MAX_HOSTS]
+
+
+def should_leave(job: Job) -> bool:
+    """Whether a recovering job had better give up its processes on the host of its last failure.
+
+    After progress it stays at first: standby processes and files are there, and the host has worked.
+    """
+    faults = host_faults(job.incidents)[-MAX_IN_PLACE:]
+    if not faults or faults[-1][1] is not job.incidents[-1]:
+        return False
+    made_no_progress = job.backoff_s > 0
+    return made_no_progress or [name for name, _ in faults] == [faults[-1][0]] * MAX_IN_PLACE
+
+
+def is_last_chance(job: Job, cause: Cause, strikes: int) -> bool:
+    """Whether it has failed on one host again, and has one restart left."""
+    is_last = strikes > 0 and strikes + 1 == job.spec.max_restarts
+    return is_last and bool(job.incidents) and job.incidents[-1].cause.node == cause.node
+
+
+def to_rule_out(turn: Turn, job: Job, cause: Cause) -> tuple[str, ...]:
+    """The hosts that had this error, if there are others to try; else none."""
+    if turn.level < STANDING_LEVEL or cause.node is None or cause.node in job.ruled_out:
+        return ()
+    same = {name for name, one in host_faults(job.incidents) if are_the_same(one.cause, cause)}
+    nodes = same | {cause.node}
+    barred = barred_for(job, turn.survey, patient=False).nodes
+    is_worth_it = len(nodes) < MAX_HOSTS and fits_without(job, turn.survey, nodes | barred)
+    return tuple(sorted(nodes)) if is_worth_it else ()
+
+
+def still_ruled_out(job: Job) -> tuple[str, ...]:
+    """Without the hosts that it went back to, for lack of others."""
+    used = {member.node for member in job.generation.members} if job.generation else set()
+    return tuple(name for name in job.ruled_out if name not in used)
