@@ -145,6 +145,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """Fixed when its first generation is formed, so that no upgrade changes its result."""
     ruled_out: tuple[str, ...] = ()
     """Nodes on which its error would only come again, so that it waits for others."""
+    restored: bool = False
+    """It ran on in a cluster that was lost, so its store may have files that no state knows. Those are never garbage."""
 
     @property
     def needs(self) -> str | None:
