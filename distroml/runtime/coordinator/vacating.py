@@ -21,6 +21,7 @@ from distroml.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoint_progress import Progress
 from distroml.runtime.coordinator.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.evidence import ranks_text
 from distroml.runtime.coordinator.failing import fail_generation, made_up
 from distroml.runtime.coordinator.holders import hold_all_pieces
@@ -41,10 +42,10 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     staying = [member for member in members if not turn.survey.to_move(member)]
     if len(staying) == len(members):
         return False
+    hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
     if spec.resources.one_node:
-        hosts = turn.schedule.left.values()
         return any(not host.closed and host.free >= spec.resources.fewest for host in hosts)
-    free = free_slots(turn.schedule.left.values())
+    free = free_slots(hosts)
     if spec.script is not None:
         return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
     if len(members) == 1:
