@@ -214,7 +214,11 @@ def _retire_checkpoints(
         return Change(state, job_id=job.job_id)
     left = tuple(one for one in job.checkpoints if one not in gone)
     events = _retired(context, job, gone, command.reason)
-    return Change(updated(state, job, context, checkpoints=left), events, job.job_id)
+    # Of a restored job, nothing is garbage just because it is not listed.
+    retired = [one.directory for one in gone if job.restored]
+    removed = (*job.removed, *retired)[-MAX_CHECKPOINTS:]
+    changed = updated(state, job, context, checkpoints=left, removed=removed)
+    return Change(changed, events, job.job_id)
 
 
 def _remove_checkpoint(

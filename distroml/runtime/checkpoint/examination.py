@@ -131,7 +131,9 @@ def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: 
 # --- what a store has --------------------------------------------------------------------------------------------
 
 
-def survey(store: CheckpointStore, name: str, *, thorough: bool, stopped: Stopped) -> Survey:
+def survey(
+    store: CheckpointStore, name: str, *, thorough: bool, stopped: Stopped, below: str = ""
+) -> Survey:
     """All checkpoints below the store's root whose manifest is usable and whose files are there.
 
     If a step has several manifests, the one that ``LATEST`` names wins, otherwise the newest
@@ -140,13 +142,14 @@ def survey(store: CheckpointStore, name: str, *, thorough: bool, stopped: Stoppe
     Args:
         name: of the store, as in a spec.
         thorough: read and compare every byte as well.
+        below: only this directory.
 
     Raises:
         StoreError: the store cannot be read, or has more than ``MAX_FOUND`` checkpoints.
         Stop: ``stopped`` said so.
     """
     files: dict[str, set[str]] = defaultdict(set)
-    for path in store.list(""):
+    for path in store.list(below):
         directory, _, file = path.rpartition("/")
         if _PLACE.match(directory):
             files[directory].add(file)

@@ -15,7 +15,8 @@ unlisted directory is one of:
   never be complete; it is deleted after a grace period for inspection.
 
 Jobs unknown to the state are ignored: their data belongs to its owner. So are the directories of
-imported jobs, unless removed by request: another cluster may be using them.
+imported jobs, unless removed by request: another cluster may be using them. Of a restored job, too,
+only what was removed or retired goes: the lost cluster may have saved further checkpoints.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def garbage(
         passed = newest is not None and step < newest.step
         if directory in job.removed and (job.terminal or passed):
             gone.append(Garbage(directory, "removed by request"))
-        elif job.imported:
+        elif job.imported or job.restored:
             continue
         elif newest is not None and passed:
             gone.append(Garbage(directory, f"not kept, and behind step {newest.step}"))
@@ -101,4 +102,5 @@ def garbage(
 
 def has_orphans(job: Job, found: Mapping[str, int], held: Collection[str]) -> bool:
     """Whether there is something that will be garbage once its grace is over."""
-    return job.terminal and not job.imported and any(name not in held for name in found)
+    ours = not (job.imported or job.restored)
+    return job.terminal and ours and any(name not in held for name in found)
