@@ -17,13 +17,16 @@ from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, DistroMLError
 from distroml.labels import Labels
 from distroml.model import Job, NodeStatus
+from distroml.printable import printable
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.tracking.opening import Sinks
 from distroml.runtime.tracking.rows import RowReader
-from distroml.runtime.tracking.sink import Sink, TrackerError
+from distroml.runtime.tracking.sink import RunDeleted, Sink, TrackerError
 from distroml.tracking import Progress, TrackerStatus
 
 INTERVAL_S = 3.0
+BATCH_INTERVAL_S = {"wandb": 15.0}
+"""While a job runs. W&B limits the requests of a whole project, and its library sends at this pace."""
 SIGN_OF_LIFE_S = 30.0
 MAX_BACKOFF_S = 10.0
 SETTLE_S = 3.0
@@ -60,7 +63,7 @@ class Follower:
         self._reader = self._new_reader()
         self._described: Labels | None = None
         self._began_s = sources.monotonic()
-        self._sign_due_s = self._began_s
+        self._sign_due_s = self._batch_due_s = self._began_s
         self._finish_due_s: float | None = None
         self._backoff_s = 0.0
         self.due_s = self._began_s
@@ -78,7 +81,9 @@ class Follower:
             self._backoff_s = 0.0
         except DistroMLError:
             pass  # no quorum, another leader, or the job is removed: the state will tell
-        except (TrackerError, OSError) as error:
+        except TrackerError as error:
+            await self._failed(str(error), error.wait_s, is_final=isinstance(error, RunDeleted))
+        except OSError as error:
             await self._failed(str(error))
         except Exception as error:  # no tracker is worth the node that leads
             _log.exception("%s of job %s", self._tracker, self._job.job_id)
@@ -129,6 +134,8 @@ class Follower:
     async def _send(self, sink: Sink) -> bool:
         """Send one batch. Returns whether there was nothing left to send."""
         reader, now_s = self._reader, self._sources.monotonic()
+        if now_s < self._batch_due_s and not self._job.terminal:
+            return False
         unsent = tuple(reader.unsent(self._progress))
         if not self._progress.batch:
             await self._record(batch=reader.next_batch(self._progress))
@@ -142,17 +149,19 @@ class Follower:
             self._sign_due_s = now_s + SIGN_OF_LIFE_S
         if before.batch and reader.is_behind:
             self.due_s = now_s
+        elif before.batch:
+            self._batch_due_s = now_s + BATCH_INTERVAL_S.get(self._tracker, 0.0)
         return not unsent
 
-    async def _failed(self, error: str) -> None:
+    async def _failed(self, error: str, wait_s: float = 0.0, *, is_final: bool = False) -> None:
         self._backoff_s = min(MAX_BACKOFF_S, 1.5 * self._backoff_s + 0.5)
-        self.due_s = self._sources.monotonic() + self._backoff_s
+        self.due_s = self._sources.monotonic() + max(self._backoff_s, wait_s)
         job, progress, now = self._job, self._progress, self._sources.clock()
         if job.terminal:  # thousands may wait for a tracker: they keep nothing in memory
             self._reader, self._described = self._new_reader(), None
         is_hopeless = job.finished_at is not None and now - job.finished_at > GIVE_UP_S
-        status = TrackerStatus.ABANDONED if is_hopeless else TrackerStatus.RETRYING
-        error = " ".join(error.split())[:MAX_ERROR_CHARACTERS]
+        status = TrackerStatus.ABANDONED if is_final or is_hopeless else TrackerStatus.RETRYING
+        error = printable(" ".join(error.split())[:MAX_ERROR_CHARACTERS])
         if (status, error) != (progress.status, progress.error):
             _log.warning("%s of job %s: %s", self._tracker, job.job_id, error)
             with contextlib.suppress(DistroMLError):

@@ -10,18 +10,20 @@ import math
 import re
 import zlib
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from distroml.model import Job, JobStatus
 from distroml.runtime.tracking.rows import Row, RowReader
-from distroml.runtime.tracking.server import Missing, Reply, Server
-from distroml.runtime.tracking.sink import Params, Run, TrackerError
+from distroml.runtime.tracking.server import Reply, Server
+from distroml.runtime.tracking.sink import Params, Run, RunDeleted, TrackerError
 from distroml.tracking import Mlflow, Progress
 
 MAX_KEY_CHARACTERS: Final = 240
 MAX_VALUE_CHARACTERS: Final = 5000
+MAX_DELETED_EXPERIMENTS: Final = 50
 _PER_REQUEST: Final = {"metrics": 1000, "params": 100, "tags": 100}
 _API: Final = "/api/2.0/mlflow/"
 _RUN_TAG: Final = "distroml.run_id"
@@ -29,15 +31,17 @@ _LABELS_TAG: Final = "distroml.labels"
 """Lists the tags that came from the job's labels, to tell them from those that people add in MLflow."""
 _STATUSES: Final = {JobStatus.COMPLETED: "FINISHED", JobStatus.FAILED: "FAILED"}
 _KEY_PART: Final = re.compile(r"[\w -][\w. :-]*")
+_DATABRICKS: Final = re.compile(r"https://[^/]+\.(databricks\.com|azuredatabricks\.net)(/|\Z)")
 
 _Id = Annotated[str, Meta(pattern=r"^[\w-]{1,64}\Z")]
 
 
 class _Experiment(Struct):
     experiment_id: _Id
+    lifecycle_stage: str = "active"
 
 
-class _Info(_Experiment):
+class _Info(_Experiment, kw_only=True):
     run_id: _Id
 
 
@@ -75,10 +79,11 @@ class MlflowSink:
         self._job, self._params, self._target, self._server = job, params, target, server
 
     async def create(self) -> Run:
-        experiment = await self._experiment(self._target.experiment or self._job.project)
+        experiment = await self._own_experiment()
         found = await self._search(experiment)
         run_id = (found[0] if found else await self._new_run(experiment)).info.run_id
-        return Run(run_id, f"{self._server.url}/#/experiments/{experiment}/runs/{run_id}")
+        site = f"{self._server.url}/{'ml' if _DATABRICKS.match(self._server.url) else '#'}"
+        return Run(run_id, f"{site}/experiments/{experiment}/runs/{run_id}")
 
     async def describe(self, progress: Progress) -> None:
         job, run_id = self._job, progress.run
@@ -123,23 +128,43 @@ class MlflowSink:
         status, at = _STATUSES.get(job.status, "KILLED"), job.finished_at or job.changed_at
         await self._post("runs/update", run_id=run_id, status=status, end_time=_ms(at))
 
-    async def _experiment(self, name: str) -> str:
+    async def _own_experiment(self) -> str:
+        named, project = self._target.experiment, self._job.project
+        try:
+            return await self._active_experiment(named or project)
+        except TrackerError as error:
+            if named or "must be an absolute path" not in str(error):
+                raise
+        return await self._active_experiment(f"/Shared/{project}")  # it is Databricks
+
+    async def _active_experiment(self, name: str) -> str:
+        """A deleted experiment keeps its name and takes no runs. Restoring it would bring back all that it had."""
+        for number in range(1, MAX_DELETED_EXPERIMENTS + 1):
+            found = await self._experiment(name if number == 1 else f"{name} ({number})")
+            if found.lifecycle_stage != "deleted":
+                return found.experiment_id
+        raise TrackerError(
+            f"the experiment '{name}' and its successors are deleted; restore one, or remove them with 'mlflow gc'"
+        )
+
+    async def _experiment(self, name: str) -> _Experiment:
         if found := await self._find_experiment(name):
             return found
         try:
-            made = await self._server.post(f"{_API}experiments/create", {"name": name}, _Experiment)
-        except TrackerError:  # the jobs of a sweep all try at once
-            if found := await self._find_experiment(name):
+            return await self._server.post(f"{_API}experiments/create", {"name": name}, _Experiment)
+        except TrackerError as error:  # the jobs of a sweep all try at once
+            if not error.wait_s and (found := await self._find_experiment(name)):
                 return found
             raise
-        return made.experiment_id
 
-    async def _find_experiment(self, name: str) -> str | None:
+    async def _find_experiment(self, name: str) -> _Experiment | None:
         path, query = f"{_API}experiments/get-by-name", {"experiment_name": name}
         try:
-            return (await self._server.get(path, query, _FoundExperiment)).experiment.experiment_id
-        except Missing:
-            return None
+            return (await self._server.get(path, query, _FoundExperiment)).experiment
+        except TrackerError as error:
+            if error.status == HTTPStatus.NOT_FOUND:
+                return None
+            raise
 
     async def _new_run(self, experiment: str) -> _Run:
         job = self._job
@@ -157,15 +182,23 @@ class MlflowSink:
         return (await self._server.post(f"{_API}runs/search", body, _FoundRuns)).runs
 
     async def _run(self, run_id: str) -> _Run:
-        return (await self._server.get(f"{_API}runs/get", {"run_id": run_id}, _FoundRun)).run
+        run = (await self._server.get(f"{_API}runs/get", {"run_id": run_id}, _FoundRun)).run
+        if run.info.lifecycle_stage == "deleted":
+            raise RunDeleted(f"its run, or the run's experiment, was deleted at {self._server.url}")
+        return run
 
     async def _log(self, run_id: str, kind: str, items: Sequence[object]) -> None:
         size = _PER_REQUEST[kind]
         for start in range(0, len(items), size):
-            await self._post("runs/log-batch", run_id=run_id, **{kind: items[start : start + size]})
+            await self._post("runs/log-batch", run_id, **{kind: items[start : start + size]})
 
-    async def _post(self, path: str, /, **body: object) -> None:
-        await self._server.post(_API + path, body, Reply)
+    async def _post(self, path: str, /, run_id: str, **body: object) -> None:
+        try:
+            await self._server.post(_API + path, {"run_id": run_id, **body}, Reply)
+        except TrackerError as error:
+            if error.status == HTTPStatus.BAD_REQUEST and path != "runs/delete":
+                await self._run(run_id)  # the answer for a deleted run is that for any bad value
+            raise
 
 
 def key_of(name: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, TypeVar
@@ -13,16 +14,15 @@ import msgspec
 from distroml.errors import UNDECODABLE
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.notifications.posting import AllowedSockets, cause_of
-from distroml.runtime.tracking.sink import TrackerError
+from distroml.runtime.tracking.sink import RunDeleted, TrackerError
 
 ANSWER_TIMEOUT_S = 30.0
 MAX_ANSWER_BYTES = 4 * 1024 * 1024
+USUAL_WAIT_S = 30.0
+"""After a 429 that does not say how long."""
+MAX_WAIT_S = 3600.0
 
 _Answer = TypeVar("_Answer")
-
-
-class Missing(TrackerError):
-    """The server has answered 404."""
 
 
 class Reply(msgspec.Struct):
@@ -65,7 +65,9 @@ class Server:
     async def post(self, path: str, body: object, kind: type[_Answer]) -> _Answer:
         return self._decoded(*await self._request("POST", path, json=body), kind)
 
-    async def _request(self, method: str, path: str, **content: Any) -> tuple[int, bytes]:
+    async def _request(
+        self, method: str, path: str, **content: Any
+    ) -> tuple[aiohttp.ClientResponse, bytes]:
         try:
             async with self._session.request(
                 method, self.url + path, allow_redirects=False, **content
@@ -75,29 +77,46 @@ class Server:
                     body += chunk
                     if len(body) > MAX_ANSWER_BYTES:
                         raise TrackerError(f"{self.url} answered over {MAX_ANSWER_BYTES} bytes")
-                return response.status, bytes(body)
+                return response, bytes(body)
         except TimeoutError:
             raise TrackerError(f"{self.url}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             refusal = None if self._sockets.made else self._sockets.refusal
             raise TrackerError(f"{self.url}: {refusal or cause_of(error)}") from None
 
-    def _decoded(self, status: int, body: bytes, kind: type[_Answer]) -> _Answer:
-        complaint = ""
+    def _decoded(
+        self, response: aiohttp.ClientResponse, body: bytes, kind: type[_Answer]
+    ) -> _Answer:
+        status, complaint = response.status, ""
         try:
             reply = msgspec.json.decode(body or b"{}", type=Reply)
-            complaint = self._mask.text(reply.complaint)
+            complaint = reply.complaint
             if status == HTTPStatus.OK and not reply.errors:
                 return msgspec.json.decode(body or b"{}", type=kind)
         except UNDECODABLE:
-            pass
-        text = "; ".join(
-            filter(None, (f"{self.url} answered {status}", complaint, _advice(status)))
+            if status >= HTTPStatus.BAD_REQUEST and not body.lstrip().startswith(b"<"):
+                complaint = body.decode(errors="replace").strip()
+        parts = (
+            f"{self.url} answered {status}",
+            self._mask.text(complaint),
+            _advice(status, complaint),
         )
-        raise Missing(text) if status == HTTPStatus.NOT_FOUND else TrackerError(text)
+        error = RunDeleted if status == HTTPStatus.GONE else TrackerError
+        raise error("; ".join(filter(None, parts)), status, _wait_s(status, response.headers))
 
 
-def _advice(status: int) -> str:
+def _wait_s(status: int, headers: Mapping[str, str]) -> float:
+    """W&B sends RateLimit-Reset with every answer; it is the time until the project's quota is renewed."""
+    is_limited = status == HTTPStatus.TOO_MANY_REQUESTS
+    for name in ("Retry-After", "RateLimit-Reset") if is_limited else ("Retry-After",):
+        if re.fullmatch(r"[0-9]+(\.[0-9]+)?", seconds := headers.get(name, "")):
+            return min(float(seconds), MAX_WAIT_S)
+    return USUAL_WAIT_S if is_limited else 0.0
+
+
+def _advice(status: int, complaint: str) -> str:
+    if complaint.startswith("Invalid Host header"):
+        return "add this host and port to --allowed-hosts of 'mlflow server'"
     if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         return "check the secret that 'tracking' names, and its rights"
     if status < HTTPStatus.MULTIPLE_CHOICES:

@@ -12,7 +12,20 @@ Params = Mapping[str, bool | int | float | str]
 
 
 class TrackerError(Exception):
-    """A tracker cannot be fed now. The job's readers see the message."""
+    """A tracker cannot be fed now. The job's readers see the message.
+
+    Args:
+        status: of the server's answer, if there was one.
+        wait_s: the pause that the server has asked for.
+    """
+
+    def __init__(self, message: str, status: int | None = None, wait_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.status, self.wait_s = status, wait_s
+
+
+class RunDeleted(TrackerError):
+    """No later attempt can succeed."""
 
 
 class Run(NamedTuple):

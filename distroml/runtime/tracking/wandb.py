@@ -7,12 +7,15 @@ history are sent with their offset, so a batch may be repeated.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
-from typing import Annotated, Final
-from urllib.parse import quote
+from typing import Annotated, Any, Final
+from urllib.parse import quote, unquote
 
+import msgspec
 from msgspec import Meta, Struct
 
+from distroml.errors import UNDECODABLE
 from distroml.model import Job, JobStatus
 from distroml.runtime.tracking.rows import Row, RowReader
 from distroml.runtime.tracking.server import Reply, Server
@@ -35,6 +38,18 @@ mutation UpsertBucket($name: String, $project: String, $entity: String, $display
     bucket { project { name entity { name } } }
   }
 }"""
+_READ: Final = """
+query RunResumeStatus($project: String, $entity: String, $name: String!) {
+  model(name: $project, entityName: $entity) { bucket(name: $name, missingOk: true) { config tags } }
+}"""
+_SENT: Final = "distroml_labels"
+"""In a run's configuration: the job's labels as last sent, to tell them from what people set in W&B."""
+_SITES: Final = (
+    (r"://api\.wandb\.", "://wandb."),
+    (r"://(?:api\.)?((?:qa\.)?forge\.coreweave\.com)(?:/api/wandb)?\Z", r"://\1/wandb"),
+    (r"://api\.", "://app."),
+)
+"""From the address of the API to that of the pages; the first that fits counts."""
 
 
 class _Named(Struct):
@@ -61,6 +76,31 @@ class _Answer(Struct):
     data: _Data
 
 
+class _Stored(Struct):
+    config: str | None = None
+    tags: list[str] | None = None
+
+
+class _Model(Struct):
+    bucket: _Stored | None = None
+
+
+class _ReadData(Struct):
+    model: _Model | None = None
+
+
+class _ReadAnswer(Struct):
+    data: _ReadData
+
+
+class _Labels(Struct, rename="camel"):
+    """By the names of the mutation's variables."""
+
+    group_name: str = ""
+    notes: str = ""
+    tags: list[str] = []
+
+
 class WandbSink:
     """See ``Sink``."""
 
@@ -68,13 +108,29 @@ class WandbSink:
         self._job, self._params, self._target, self._server = job, params, target, server
 
     async def create(self) -> Run:
-        project, run_id = await self._upsert(), self._job.run_id
+        job, run_id = self._job, self._job.run_id
+        values = {**self._params, "distroml_job_id": job.job_id, "_wandb": _X_AXIS}
+        config = {name: {"value": value} for name, value in values.items()}
+        project = await self._upsert(config, displayName=job.name, **self._changes(_Labels(), []))
         path = "/".join(quote(one.name, safe="") for one in (project.entity, project))
-        site = self._server.url.replace("://api.wandb.", "://wandb.")
-        return Run(f"{path}/{run_id}", f"{site}/{path}/runs/{run_id}")
+        return Run(f"{path}/{run_id}", f"{site_of(self._server.url)}/{path}/runs/{run_id}")
 
     async def describe(self, progress: Progress) -> None:
-        await self._upsert()
+        """Whatever is sent replaces what people have set in W&B, so only changes of the labels are."""
+        entity, project, name = map(unquote, progress.run.split("/"))
+        variables = {"entity": entity, "project": project, "name": name}
+        body = {"operationName": "RunResumeStatus", "query": _READ, "variables": variables}
+        model = (await self._server.post("/graphql", body, _ReadAnswer)).data.model
+        if not (stored := model and model.bucket):  # W&B makes it again, or says that it is deleted
+            await self.create()
+            return
+        config = json.loads(stored.config or "{}")
+        try:
+            sent = msgspec.convert(config[_SENT]["value"], _Labels)
+        except (KeyError, *UNDECODABLE):
+            sent = _Labels()
+        if changes := self._changes(sent, stored.tags or []):
+            await self._upsert(config, **changes)
 
     async def write(self, progress: Progress, rows: Sequence[Row], reader: RowReader) -> int:
         if not rows:  # without a sign of life, W&B shows the run as crashed
@@ -106,19 +162,30 @@ class WandbSink:
         own = {STEP: row.step, "_step": number, "_timestamp": row.at, "_runtime": ran_s}
         return row.values | own
 
-    async def _upsert(self) -> _Project:
-        job, labels = self._job, self._job.labels
-        config = {**self._params, "distroml_job_id": job.job_id, "_wandb": _X_AXIS}
+    def _labels(self) -> _Labels:
+        labels = self._job.labels
         tags = (f"{name}={value}" if value else name for name, value in labels.tags.items())
+        return _Labels(
+            labels.group or "", labels.notes or "", sorted(tag[:MAX_TAG_CHARACTERS] for tag in tags)
+        )
+
+    def _changes(self, sent: _Labels, present_tags: list[str]) -> dict[str, object]:
+        now, before = self._labels(), msgspec.to_builtins(sent)
+        changes = {
+            name: one for name, one in msgspec.to_builtins(now).items() if one != before[name]
+        }
+        if "tags" in changes:
+            kept = [tag for tag in present_tags if tag in now.tags or tag not in sent.tags]
+            changes["tags"] = kept + [tag for tag in now.tags if tag not in (*sent.tags, *kept)]
+        return changes
+
+    async def _upsert(self, config: dict[str, Any], **fields: object) -> _Project:
         variables = {
-            "name": job.run_id,
+            "name": self._job.run_id,
             "project": self._target.project,
             "entity": self._target.entity,
-            "displayName": job.name,
-            "groupName": labels.group or None,
-            "notes": labels.notes or None,
-            "tags": [tag[:MAX_TAG_CHARACTERS] for tag in tags],
-            "config": json.dumps({name: {"value": value} for name, value in config.items()}),
+            "config": json.dumps(config | {_SENT: {"value": msgspec.to_builtins(self._labels())}}),
+            **fields,
         }
         body = {"operationName": "UpsertBucket", "query": _UPSERT, "variables": variables}
         answer = await self._server.post("/graphql", body, _Answer)
@@ -126,3 +193,8 @@ class WandbSink:
 
     async def _stream(self, progress: Progress, body: object) -> None:
         await self._server.post(f"/files/{progress.run}/file_stream", body, Reply)
+
+
+def site_of(api: str) -> str:
+    """Where people see the runs of the API at this URL."""
+    return next((re.sub(old, new, api, count=1) for old, new in _SITES if re.search(old, api)), api)

@@ -109,6 +109,29 @@ async def test_mlflow_takes_repeated_batches_odd_values_and_changed_tags(tmp_pat
     assert {name for name in run["tags"] if "." not in name} == {"theirs", "best"}
 
 
+async def test_a_deleted_experiment_ends_its_runs_and_gets_a_successor(tmp_path, mlflow):
+    await mlflow.ready()
+    target = Mlflow(url=mlflow.url, experiment="tidied")
+    running, later = (Rig(tmp_path / name, target) for name in ("running", "later"))
+    await running.turn()
+    mlflow.api("experiments/delete", {"experiment_id": mlflow.only_run("tidied")["experiment_id"]})
+    running.train([1])
+    await running.turn()
+    assert running.progress.status == "ABANDONED"
+    assert "was deleted" in running.progress.error
+    await later.finish()
+    assert mlflow.only_run("tidied (2)")["run_id"] == later.progress.run
+
+
+async def test_a_host_name_that_mlflow_does_not_list_is_named_as_the_cause(tmp_path, mlflow):
+    await mlflow.ready()
+    # Another spelling of 127.0.0.1, which its patterns do not match.
+    rig = Rig(tmp_path, Mlflow(url=mlflow.url.replace("127.0.0.1", "[::ffff:127.0.0.1]")))
+    await rig.turn()
+    assert "403; Invalid Host header" in rig.progress.error
+    assert "--allowed-hosts" in rig.progress.error
+
+
 async def test_an_adapter_on_an_open_node_needs_nothing_but_the_url(tmp_path, mlflow):
     await mlflow.ready()
     spec = {

@@ -5,14 +5,18 @@ import random
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from distroml.commands import CancelJob, SetNodeStatus
+from distroml.commands.housekeeping import LabelJob
+from distroml.labels import LabelChange
 from distroml.model import NodeStatus
 from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.tracking import rows, service
 from distroml.runtime.tracking.follower import GIVE_UP_S, RECORDS_TIMEOUT_S
-from distroml.tracking import TrackerStatus, Tracking, Wandb
+from distroml.runtime.tracking.wandb import site_of
+from distroml.tracking import Mlflow, TrackerStatus, Tracking, Wandb
 from tests.builders import form, members, node, submit
 from tests.runtime.tracking.rig import RUN, Rig, constant
 from tests.runtime.tracking.wandb_server import KEY, WandbServer
@@ -129,6 +133,10 @@ async def test_an_outage_is_one_entry_and_is_given_up_a_week_after_the_end(rig, 
         ({"status": 307, "headers": {"Location": "/graphql"}}, "redirects are not followed"),
         ({"text": "<html>Sign in</html>"}, "not what this tracker answers"),
         ({"text": '{"errors": [{"message": "no such team"}]}'}, "no such team"),
+        (
+            {"status": 403, "text": f"No entry for {KEY}\n"},
+            "403; No entry for ***; check the secret",
+        ),
         ({"text": " " * 5_000_000}, "answered over"),
     ],
 )
@@ -137,6 +145,91 @@ async def test_a_wrong_answer_is_explained(rig, server, answer, said):
     await rig.turn()
     assert said in rig.progress.error
     assert server.requests == 1
+
+
+async def test_a_deleted_run_is_given_up_at_once(rig, server):
+    await rig.turn()
+    rig.train([1])
+    server.answer = lambda: web.json_response({"error": "run was deleted"}, status=410)
+    await rig.turn()
+    assert rig.progress.status is TrackerStatus.ABANDONED
+    assert "run was deleted" in rig.progress.error
+
+
+async def test_wandb_gets_a_batch_every_15_seconds_and_the_last_one_at_once(rig, server):
+    sent = []
+    for step in range(1, 13):
+        rig.train([step])
+        await rig.turn()
+        sent.append(rig.progress.step)
+    assert sent == [1] * 5 + [6] * 5 + [11] * 2
+    rig.end()
+    await rig.turn()
+    assert rig.progress.step == 12
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "pause_s"),
+    [
+        (429, {"RateLimit-Reset": "42.5"}, 42.5),
+        (429, {"RateLimit-Reset": "nan"}, 30),
+        (503, {"Retry-After": "9" * 400}, 3600),
+        (503, {"RateLimit-Reset": "42"}, 0.5),
+    ],
+)
+async def test_the_pause_that_a_server_asks_for_is_kept(rig, server, status, headers, pause_s):
+    server.answer = lambda: web.Response(status=status, headers=headers)
+    await rig.turn()
+    assert rig.follower.due_s == rig.now + pause_s
+
+
+async def test_what_people_set_in_wandb_outlasts_leaders_and_labels(tmp_path, server):
+    target = Wandb(project="p", url=server.address)
+    rig = Rig(tmp_path, target, tags={"draft": "", "data": "v2", "old": ""}, notes="ours")
+    await rig.turn()
+    fields = server.runs[RUN].fields
+    theirs = {"displayName": "renamed", "notes": "theirs", "tags": ["draft", "data=v2", "best"]}
+    fields |= theirs
+    rig.change_leader()
+    await rig.turn()
+    assert theirs.items() <= fields.items()
+    rig.log.ok(LabelJob(job_id="job-1", change=LabelChange(tags={"draft": None, "final": ""})))
+    await rig.turn()
+    assert (theirs | {"tags": ["data=v2", "best", "final"]}).items() <= fields.items()
+    assert "distroml_job_id" in fields["config"]
+
+
+@pytest.mark.parametrize(
+    ("api", "site"),
+    [
+        ("api.wandb.ai", "wandb.ai"),
+        ("api.forge.coreweave.com", "forge.coreweave.com/wandb"),
+        ("forge.coreweave.com/api/wandb", "forge.coreweave.com/wandb"),
+        ("api.ml.example.com", "app.ml.example.com"),
+        ("wandb.example.com", "wandb.example.com"),
+    ],
+)
+def test_links_lead_to_the_site_of_the_api(api, site):
+    assert site_of(f"https://{api}") == f"https://{site}"
+
+
+async def test_on_databricks_the_experiment_of_a_project_is_in_the_shared_folder(tmp_path):
+    made = []
+
+    async def databricks(request):
+        if request.path.endswith("experiments/get-by-name"):
+            return web.json_response({"error_code": "RESOURCE_DOES_NOT_EXIST"}, status=404)
+        if request.path.endswith("experiments/create"):
+            if not (name := (await request.json())["name"]).startswith("/"):
+                said = "An experiment name must be an absolute path within the Databricks workspace"
+                return web.json_response({"message": said}, status=400)
+            made.append(name)
+        run = {"info": {"experiment_id": "7", "run_id": "r"}, "data": {}}
+        return web.json_response({"experiment_id": "7", "run": run})
+
+    async with RawTestServer(databricks) as server:
+        await Rig(tmp_path, Mlflow(url=f"http://127.0.0.1:{server.port}")).finish()
+    assert made == ["/Shared/vision"]
 
 
 async def test_only_the_secret_of_the_project_is_used(rig, server, tmp_path, monkeypatch, caplog):

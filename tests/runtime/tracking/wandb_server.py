@@ -57,6 +57,9 @@ class WandbServer(TestServer):
             self.runs[given["name"]].fields |= given
             project = {"name": given["project"], "entity": {"name": ENTITY}}
             data = {"upsertBucket": {"bucket": {"name": given["name"], "project": project}}}
+        elif body.get("operationName") == "RunResumeStatus":
+            run = self.runs.get(body["variables"]["name"])
+            data = {"model": {"bucket": run and run.fields}}
         return self.answer() if self.answer else web.json_response({"data": data})
 
     async def _stream(self, request):
