@@ -8,13 +8,17 @@ are the same with and without TLS.
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import ssl
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from distroml.consensus.frames import BadFrame
 from distroml.errors import ConfigError
+from distroml.reports import CredentialFact
 from distroml.security.credentials import node_uri, read_private, read_public
+from distroml.security.trust import certificates_in
 from distroml.text.decoding import saved_as
 
 MAX_TLS_HANDSHAKE_BYTES: Final = 64 * 1024
@@ -34,19 +38,49 @@ _FAILURES: Final = {
 _ABOUT_CERTIFICATES: Final = frozenset({"PEER_DID_NOT_RETURN_A_CERTIFICATE"})
 
 
-class LinkTls:
-    """The two TLS contexts of a node, and how it names its peers."""
+class _Files(NamedTuple):
+    certificate: Path
+    private_key: Path
+    authority: Path
 
-    def __init__(self, server: ssl.SSLContext, client: ssl.SSLContext, cluster_id: str) -> None:
-        self.server = server
-        self.client = client
-        self.cluster_id = cluster_id
+    def read(self) -> tuple[bytes, bytes, bytes]:
+        key = read_private(self.private_key, what="TLS key", field="tls_key")
+        shown = read_public(self.certificate, what="TLS certificate", field="tls_cert")
+        return shown, key, read_public(self.authority, what="CA certificate", field="tls_ca")
+
+
+class _Loaded(NamedTuple):
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    facts: dict[Path, CredentialFact]
+    digest: bytes
+    """Of the files as they were before OpenSSL read them, so that a change meanwhile is noticed."""
+
+
+class LinkTls:
+    """The two TLS contexts of a node, and how it names its peers. They follow their files; see `renewal`."""
+
+    def __init__(self, name: str, cluster_id: str, files: _Files) -> None:
+        self._name, self.cluster_id, self._files = name, cluster_id, files
+        self._loaded = _load(name, cluster_id, files, files.read())
+        self.refused = ""
+
+    def reload(self, now: float) -> bool:
+        """New connections use what the files hold now, if this node could have started with it."""
+        contents = self._files.read()
+        if _digest(contents) == self._loaded.digest:
+            return False
+        self._loaded = _load(self._name, self.cluster_id, self._files, contents)
+        return True
+
+    def in_use(self) -> dict[Path, CredentialFact]:
+        return self._loaded.facts
 
     def accept(self) -> TlsEndpoint:
-        return TlsEndpoint(self.server, server_side=True)
+        return TlsEndpoint(self._loaded.server, server_side=True)
 
     def dial(self) -> TlsEndpoint:
-        return TlsEndpoint(self.client, server_side=False)
+        return TlsEndpoint(self._loaded.client, server_side=False)
 
     def names(self, endpoint: TlsEndpoint, peer: str) -> bool:
         """Whether the certificate at the other end is that of node `peer`."""
@@ -121,6 +155,10 @@ class TlsEndpoint:
             if isinstance(entry[1], str)
         )
 
+    def peer_expires_at(self) -> float:
+        """The end of the peer's certificate, once the connection is secured."""
+        return ssl.cert_time_to_seconds(str((self._tls.getpeercert() or {})["notAfter"]))
+
     def peer_names(self) -> str:
         """The peer's names, formatted for messages; empty if there are none."""
         return ", ".join(sorted(self.peer_uris()))
@@ -148,17 +186,76 @@ def load_link_tls(
             certificate, or the certificate is not signed by this CA, not valid now, or names
             another node.
     """
-    key = read_private(private_key, what="TLS key", field="tls_key")
-    shown = read_public(certificate, what="TLS certificate", field="tls_cert")
-    ca = read_public(authority, what="CA certificate", field="tls_ca")
+    return LinkTls(name, cluster_id, _Files(certificate, private_key, authority))
+
+
+def _load(
+    name: str, cluster_id: str, files: _Files, contents: tuple[bytes, bytes, bytes]
+) -> _Loaded:
+    shown, key, ca = contents
     causes = saved_as(shown) or saved_as(key), saved_as(ca)
-    contexts = [
-        _context(purpose, certificate, private_key, authority, causes)
+    server, client = (
+        _context(purpose, *files, causes)
         for purpose in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
-    ]
-    tls = LinkTls(contexts[0], contexts[1], cluster_id)
-    _check_own_name(tls, name, certificate, authority)
-    return tls
+    )
+    try:
+        dialer = _meet(server, client)
+    except BadFrame as error:
+        raise ConfigError(
+            f"TLS certificate {files.certificate} does not work with CA {files.authority}: {error}.",
+            field="tls_cert",
+        ) from None
+    if node_uri(cluster_id, name) not in dialer.peer_uris():
+        raise ConfigError(
+            f"TLS certificate {files.certificate} is for {dialer.peer_names() or 'no node'}; this node is "
+            f"{node_uri(cluster_id, name)}. 'distroml certs node {name}' makes the right one.",
+            field="tls_cert",
+        )
+    ends = (dialer.peer_expires_at(), *map(_expires_at, certificates_in(shown)[1:]))
+    own = CredentialFact(use="links", expires_at=min(filter(None, ends)))
+    facts = {files.authority: _authority_fact(server, certificates_in(ca)), files.certificate: own}
+    return _Loaded(server, client, facts, _digest(contents))
+
+
+def _digest(contents: tuple[bytes, bytes, bytes]) -> bytes:
+    return hashlib.sha256(b"\0".join(contents)).digest()
+
+
+def _authority_fact(server: ssl.SSLContext, authorities: list[str]) -> CredentialFact:
+    """While a CA is being replaced the file has two. Only the end of the one that has signed for this node matters."""
+    signers = (one for one in authorities if _has_signed(one, server))
+    signer = max(signers, key=lambda one: _expires_at(one) or 0.0, default=None)
+    return CredentialFact(
+        use="links_ca",
+        expires_at=_expires_at(signer) if signer else None,
+        shown=_fingerprint(signer) if signer else "",
+        accepted=tuple(map(_fingerprint, authorities)),
+    )
+
+
+def _trusting(authority: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    with contextlib.suppress(ssl.SSLError):  # it was being written; the digest has changed since
+        context.load_verify_locations(cadata=authority)
+    return context
+
+
+def _has_signed(authority: str, server: ssl.SSLContext) -> bool:
+    dialer = TlsEndpoint(_trusting(authority), server_side=False)
+    with contextlib.suppress(BadFrame):
+        _greet(dialer, TlsEndpoint(server, server_side=True))
+    return dialer.secured
+
+
+def _expires_at(authority: str) -> float | None:
+    found = _trusting(authority).get_ca_certs()
+    return ssl.cert_time_to_seconds(str(found[0]["notAfter"])) if found else None
+
+
+def _fingerprint(certificate: str) -> str:
+    return hashlib.sha256("".join(certificate.split()).encode()).hexdigest()[:8]
 
 
 def _context(
@@ -202,22 +299,16 @@ def _words(error: Exception) -> str:
     return str(reason or error).replace("_", " ").lower()
 
 
-def _check_own_name(tls: LinkTls, name: str, certificate: Path, authority: Path) -> None:
-    dialer, acceptor = tls.dial(), tls.accept()
-    try:
-        dialer.handshake()
-        acceptor.receive(dialer.outgoing())
-        dialer.receive(acceptor.outgoing())
-        acceptor.receive(dialer.outgoing())
-    except BadFrame as error:
-        raise ConfigError(
-            f"TLS certificate {certificate} does not work with CA {authority}: {error}.",
-            field="tls_cert",
-        ) from None
-    if not tls.names(dialer, name):
-        found = dialer.peer_names() or "no node"
-        raise ConfigError(
-            f"TLS certificate {certificate} is for {found}; this node is "
-            f"{node_uri(tls.cluster_id, name)}. 'distroml certs node {name}' makes the right one.",
-            field="tls_cert",
-        )
+def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
+    """The dialing end after a whole handshake in memory. Raises BadFrame."""
+    dialer, acceptor = TlsEndpoint(client, server_side=False), TlsEndpoint(server, server_side=True)
+    _greet(dialer, acceptor)
+    acceptor.receive(dialer.outgoing())
+    return dialer
+
+
+def _greet(dialer: TlsEndpoint, acceptor: TlsEndpoint) -> None:
+    """The first half of a handshake, after which the dialer has checked the acceptor's certificate."""
+    dialer.handshake()
+    acceptor.receive(dialer.outgoing())
+    dialer.receive(acceptor.outgoing())

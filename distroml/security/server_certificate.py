@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import ssl
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 from distroml.errors import ConfigError
+from distroml.reports import CredentialFact
 from distroml.security.credentials import read_private, read_public
+from distroml.security.renewal import utc
 from distroml.security.trust import certificates_in
 from distroml.text.decoding import saved_as
 
@@ -43,6 +44,7 @@ class ServerCertificate:
         self.path, self._key_path = certificate.absolute(), key.absolute()  # links stay links
         self._field, self._key_field = f"{setting}_cert", f"{setting}_key"
         self._loaded = self._load(*self._read())
+        self.refused = ""
 
     @property
     def context(self) -> ssl.SSLContext:
@@ -52,6 +54,9 @@ class ServerCertificate:
     @property
     def expires_at(self) -> float:
         return self._loaded.expires_at
+
+    def in_use(self) -> dict[Path, CredentialFact]:
+        return {self.path: CredentialFact(use="api", expires_at=self.expires_at)}
 
     def covers(self, host: str) -> bool:
         """Whether clients accept it for this name or address."""
@@ -109,11 +114,6 @@ class ServerCertificate:
             f"private key {self._key_path} has a passphrase; 'openssl pkey -in OLD -out NEW' removes it.",
             field=self._key_field,
         )
-
-
-def utc(at: float) -> str:
-    """A time as certificates are shown with."""
-    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def _validity(context: ssl.SSLContext, certificate: str) -> tuple[float, float]:

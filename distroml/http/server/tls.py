@@ -10,14 +10,14 @@ import asyncio
 import contextlib
 import logging
 import socket
-import time
 from collections.abc import Callable
 from typing import Final
 
-from distroml.errors import ConfigError, InvalidRequest
+from distroml.errors import InvalidRequest
 from distroml.http.limits import HttpSettings
 from distroml.http.server.crowd import raw_response
-from distroml.security.server_certificate import ServerCertificate, utc
+from distroml.security.renewal import RELOAD_INTERVAL_S, keep_current
+from distroml.security.server_certificate import ServerCertificate
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 SHUTDOWN_TIMEOUT_S: Final = 30.0
@@ -25,8 +25,6 @@ SHUTDOWN_TIMEOUT_S: Final = 30.0
 CONNECTIONS_PER_HANDSHAKE: Final = 4
 """Handshakes use open files too, so their limit follows that of connections."""
 ACCEPT_PAUSE_S: Final = 0.1
-RELOAD_INTERVAL_S: Final = 2.0
-EXPIRY_WARNING_S: Final = 14 * 86_400.0
 _TLS_HANDSHAKE: Final = b"\x16"
 _log = logging.getLogger(__name__)
 
@@ -62,7 +60,8 @@ class TlsListener:
         for listening in self._sockets:
             listening.listen(self._backlog)
             self._tasks.append(asyncio.create_task(self._accept(listening)))
-        self._tasks.append(asyncio.create_task(_keep_current(self._certificate)))
+        renewal = keep_current(self._certificate, "the API", "certificate", _log, RELOAD_INTERVAL_S)
+        self._tasks.append(asyncio.create_task(renewal))
         address = self._sockets[0].getsockname()
         return str(address[0]), int(address[1])
 
@@ -129,26 +128,3 @@ async def _refuse_plain_http(connection: socket.socket) -> None:
     # Closing with the request unread would reset the connection, and the answer would be lost.
     while connection.recv(65_536):
         await _readable(connection)
-
-
-async def _keep_current(certificate: ServerCertificate) -> None:
-    """Follow the files, and say each trouble once."""
-    said = ""
-    while True:
-        try:
-            if await asyncio.to_thread(certificate.reload, time.time()):
-                _log.info("the API has a new certificate, valid to %s", utc(certificate.expires_at))
-            trouble = _expiry_warning(certificate, time.time())
-        except ConfigError as error:
-            trouble = f"the API keeps its previous certificate: {error.detail}"
-        if trouble and trouble != said:
-            _log.warning("%s", trouble)
-        said = trouble
-        await asyncio.sleep(RELOAD_INTERVAL_S)
-
-
-def _expiry_warning(certificate: ServerCertificate, now: float) -> str:
-    if certificate.expires_at - now > EXPIRY_WARNING_S:
-        return ""
-    verb = "expires" if certificate.expires_at > now else "expired"
-    return f"the API's certificate {verb} on {utc(certificate.expires_at)}; replace {certificate.path} and its key"

@@ -1,0 +1,87 @@
+"""Follows the files of certificates and keys while a node runs, and warns of what is in use."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, Protocol
+
+from distroml.errors import ConfigError
+from distroml.reports import CredentialFact
+
+RELOAD_INTERVAL_S: Final = 2.0
+EXPIRY_WARNING_S: Final = 14 * 86_400.0
+TITLES: Final = {
+    "api": "the API's certificate",
+    "links": "the certificate of the links",
+    "links_ca": "the CA of the links",
+    "cluster_key": "the cluster key",
+}
+"""By ``CredentialFact.use``."""
+
+
+class Renewable(Protocol):
+    """What was read from files that may be replaced."""
+
+    refused: str
+    """Why what they hold now is not used; ``keep_current`` sets it."""
+
+    def reload(self, now: float) -> bool:
+        """Use what the files hold now; returns whether that is new.
+
+        Raises:
+            ConfigError: it cannot be used; what was in use stays.
+        """
+
+    def in_use(self) -> dict[Path, CredentialFact]:
+        """By the file that it came from."""
+
+
+async def keep_current(
+    files: Renewable,
+    who: str,
+    what: str,
+    log: logging.Logger,
+    interval_s: float = RELOAD_INTERVAL_S,
+) -> None:
+    """Follow the files, and say each trouble once, as in "``who`` keeps its previous ``what``"."""
+    said: set[str] = set()
+    while True:
+        try:
+            if await asyncio.to_thread(files.reload, time.time()):
+                ends = [fact.expires_at for fact in files.in_use().values() if fact.expires_at]
+                valid = f", valid to {utc(min(ends))}" if ends else ""
+                log.info("%s has a new %s%s", who, what, valid)
+            files.refused = ""
+        except ConfigError as error:
+            files.refused = error.detail
+        troubles = set(_troubles(files, f"{who} keeps its previous {what}", time.time()))
+        for trouble in sorted(troubles - said):
+            log.warning("%s", trouble)
+        said = troubles
+        await asyncio.sleep(interval_s)
+
+
+def _troubles(files: Renewable, keeps: str, now: float) -> Iterator[str]:
+    if files.refused:
+        yield f"{keeps}: {files.refused}"
+    for path, fact in files.in_use().items():
+        if ends := expiry(fact, now):
+            yield f"{ends}; replace {path} and its key"
+
+
+def expiry(fact: CredentialFact, now: float) -> str:
+    """Says that it has expired or soon will; empty otherwise."""
+    if fact.expires_at is None or fact.expires_at - now > EXPIRY_WARNING_S:
+        return ""
+    verb = "expires" if fact.expires_at > now else "expired"
+    return f"{TITLES[fact.use]} {verb} on {utc(fact.expires_at)}"
+
+
+def utc(at: float) -> str:
+    """A time as certificates are shown with."""
+    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"
