@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import fcntl
 import os
+from functools import partial
 from pathlib import Path
 from typing import Protocol
+
+from distroml.host.reserve import FULL, Reserve
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
@@ -81,6 +84,46 @@ class RealDisk:
             os.close(descriptor)
             raise
         return descriptor
+
+
+class ReservingDisk(RealDisk):
+    """The files of a node that must be written even if its jobs have filled the disk."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.reserve = Reserve(data_dir / "raft")
+
+    def open_append(self, path: Path) -> int:
+        try:
+            return super().open_append(path)
+        except OSError as error:
+            if error.errno not in FULL or path.exists():
+                raise
+        self.reserve.spend(partial(self.reserve.give_inode, path))
+        return self.reserve.spend(partial(super().open_append, path))
+
+    def write(self, descriptor: int, content: bytes) -> None:
+        view = memoryview(content)
+        while view:
+            try:
+                view = view[os.write(descriptor, view[:_WRITE_SLICE_BYTES]) :]
+            except OSError as error:
+                if not self.reserve.release(error, len(view), to=descriptor):
+                    raise
+
+    def sync(self, descriptor: int) -> None:
+        try:
+            os.fdatasync(descriptor)
+        except OSError as error:
+            # NFS tells of a full disk only now. A sync is never repeated: the caller writes afresh.
+            self.reserve.release(error)
+            raise
+
+    def replace(self, source: Path, target: Path) -> None:
+        self.reserve.spend(partial(super().replace, source, target))
+
+    def remove(self, path: Path) -> None:
+        super().remove(path)
+        self.reserve.refill()  # before a job takes what has become free
 
 
 def write_atomically(disk: Disk, target: Path, content: bytes) -> None:

@@ -27,6 +27,10 @@ from distroml.commands import (
     decode_entry,
     encode_entry,
 )
+from distroml.commands.checkpoints import ImportCheckpoints
+from distroml.commands.housekeeping import LabelJob
+from distroml.commands.jobs import SubmitJob
+from distroml.commands.projects import ChangeProject, CreateProject
 from distroml.consensus.peers import Channel
 from distroml.errors import (
     UNDECODABLE,
@@ -35,6 +39,7 @@ from distroml.errors import (
     TooManyRequests,
     Unavailable,
 )
+from distroml.host.reserve import Reserve
 from distroml.model import Event
 
 MAX_IN_FLIGHT = 1024
@@ -52,6 +57,8 @@ can then be lost only through a change of leader, of which we are notified, or t
 leadership transfer."""
 RETRY_TOGETHER_S = 0.01
 """Entries that are due within this time are offered together, since finding them takes a look at all."""
+_CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
+"""Writes that come in numbers and free nothing. They must not take the last room from those that do."""
 
 _log = logging.getLogger(__name__)
 
@@ -95,6 +102,7 @@ class Proposer:
     Args:
         refusal: exception class(es) that ``raft.append`` raises when it cannot take an entry now.
         level: the cluster's level, as far as this node has applied the log.
+        trouble: why this node's log stands still, if it does.
     """
 
     def __init__(
@@ -107,7 +115,11 @@ class Proposer:
         refusal: tuple[type[Exception], ...],
         level: Callable[[], int] = lambda: levels.NEWEST,
         clock: Callable[[], float] = time.time,
+        reserve: Reserve | None = None,
+        trouble: Callable[[], str] = lambda: "",
     ) -> None:
+        self._reserve = reserve
+        self._trouble = trouble
         self._name = name
         self._incarnation = incarnation
         self._raft = raft
@@ -135,7 +147,7 @@ class Proposer:
                 leader that was partitioned must not pass stale ones to its successor.
 
         Raises:
-            Unavailable: no leader took it in time; nothing was done.
+            Unavailable: no leader took it in time, or the disk has no room for it; nothing was done.
             OutcomeUnknown: a leader was offered it, but its outcome did not come in time.
             TooManyRequests: this node has reached its limit of pending proposals.
             InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if
@@ -146,6 +158,11 @@ class Proposer:
             raise Unavailable(f"Node '{self._name}' is not registered yet; nothing was changed.")
         if (early := levels.refusal(self._level(), command)) is not None:
             raise early
+        if self._reserve is not None and self._reserve.is_low and isinstance(command, _CAN_WAIT):
+            raise Unavailable(
+                f"The disk of node '{self._name}' is full, and its log keeps the rest of its reserve for making room: "
+                "cancel or remove jobs, or delete files there. Nothing was changed."
+            )
         is_write = isinstance(command, Write)
         waiting = self._writes_waiting if is_write else len(self._waiting) - self._writes_waiting
         limit = MAX_IN_FLIGHT if is_write else MAX_OWN_IN_FLIGHT
@@ -256,6 +273,10 @@ class Proposer:
             )
         if not self._may_offer(proposal.term):
             return Unavailable(f"Node '{self._name}' does not lead any more; nothing was changed.")
+        if trouble := self._trouble():
+            return Unavailable(
+                f"The log of node '{self._name}' stands still ({trouble}); nothing was changed."
+            )
         return Unavailable(
             f"No leader was reachable within {proposal.timeout_s:g} s; nothing was changed."
         )

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from distroml.http.services import Services
 from distroml.model import GONE, NodeStatus
+from distroml.reports import NodeReport
+from distroml.security.renewal import TITLES
 
 
 def node_metrics(services: Services) -> Iterator[Metric]:
     """What members of any project may know of the nodes."""
     yield from _raft(services)
     yield from _nodes(services)
-    yield from _load(services)
+    reports = _reports(services)
+    yield from _load(reports)
+    yield from _disks(reports)
+    yield from _credentials(services)
 
 
 def _raft(services: Services) -> Iterator[Metric]:
@@ -62,7 +67,18 @@ def _nodes(services: Services) -> Iterator[Metric]:
     yield from (up, status, age, slots)
 
 
-def _load(services: Services) -> Iterator[Metric]:
+def _reports(services: Services) -> dict[str, NodeReport]:
+    """Of the nodes that are not gone, by name."""
+    observed = services.observed()
+    nodes = sorted(services.state().nodes.items())
+    return {
+        name: observed[name].report
+        for name, node in nodes
+        if node.status not in GONE and name in observed
+    }
+
+
+def _load(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
     load, cpus, memory, limit = (
         GaugeMetricFamily(f"distroml_node_{name}", help_, labels=("node",))
         for name, help_ in (
@@ -72,14 +88,54 @@ def _load(services: Services) -> Iterator[Metric]:
             ("memory_limit_bytes", "Memory of the node's control group or machine."),
         )
     )
-    observed = services.observed()
-    for name, node in sorted(services.state().nodes.items()):
-        if node.status in GONE or name not in observed:
-            continue
-        report = observed[name].report
+    for name, report in reports.items():
         load.add_metric((name,), report.cpu_percent / 100)
         memory.add_metric((name,), report.memory_bytes)
         if report.memory_limit_bytes:  # older nodes do not report their limits
             cpus.add_metric((name,), report.cpus)
             limit.add_metric((name,), report.memory_limit_bytes)
     yield from (load, cpus, memory, limit)
+
+
+def _disks(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
+    broken = GaugeMetricFamily(
+        "distroml_node_broken", "1 where a disk or the log cannot be written.", labels=("node",)
+    )
+    size, free, inodes, free_inodes = (
+        GaugeMetricFamily(f"distroml_node_disk_{name}", help_, labels=("node", "disk"))
+        for name, help_ in (
+            ("size_bytes", "Size of the file system of the data directory or the store."),
+            ("free_bytes", "What the node's user may still write there."),
+            ("inodes", "Files that it can hold, if that number is fixed."),
+            ("free_inodes", "Files that can still be made there."),
+        )
+    )
+    for name, report in reports.items():
+        broken.add_metric((name,), float(bool(report.broken)))
+        for disk in report.condition.disks if report.condition else ():
+            if disk.size_bytes:
+                size.add_metric((name, disk.use), disk.size_bytes)
+                free.add_metric((name, disk.use), disk.free_bytes)
+            if disk.inodes:
+                inodes.add_metric((name, disk.use), disk.inodes)
+                free_inodes.add_metric((name, disk.use), disk.free_inodes)
+    yield from (broken, size, free, inodes, free_inodes)
+
+
+def _credentials(services: Services) -> Iterator[Metric]:
+    """This node's own. The end of the API's certificate is among the metrics of the server."""
+    own = services.newest_report(services.name)
+    refused = GaugeMetricFamily(
+        "distroml_credentials_refused",
+        "1 while the files of a certificate or key cannot be used, so that the previous one is.",
+        labels=("use",),
+    )
+    for fact in own.condition.credentials if own and own.condition else ():
+        refused.add_metric((fact.use,), float(bool(fact.refused)))
+        if fact.use != "api" and fact.expires_at is not None:
+            yield GaugeMetricFamily(
+                f"distroml_{fact.use}_certificate_expiry_timestamp_seconds",
+                f"When {TITLES[fact.use]} that is in use expires.",
+                value=fact.expires_at,
+            )
+    yield refused

@@ -10,16 +10,24 @@ from msgspec import Meta
 from distroml.errors import NotFound, Unavailable
 from distroml.http import problems
 from distroml.http.limits import Query
+from distroml.http.services import Services
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.cluster import HealthView, ReadyView
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
+def _readiness(services: Services) -> tuple[bool, str]:
+    """Whether the node serves and is not broken, or why not."""
+    ready, reason = services.ready()
+    own = services.newest_report(services.name)
+    return (False, own.broken) if ready and own and own.broken else (ready, reason)
+
+
 async def get_health(call: Call, query: Query) -> web.StreamResponse:
     """200 as long as the process serves; says in detail how it is."""
     services = call.services
-    raft, (ready, reason) = services.raft(), services.ready()
+    raft, (ready, reason) = services.raft(), _readiness(services)
     healthy = raft.healthy and ready
     shown = HealthView(
         status="ok" if healthy else "degraded",
@@ -51,7 +59,9 @@ class ReadyQuery(Query, frozen=True, kw_only=True):
 async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
     """200 when this node can serve, else 503 with the reason."""
     services = call.services
-    ready, reason = services.ready(leader_optional=query.leader == "optional")
+    # A load balancer that asks so keeps a node with a full disk: a job is cancelled through it.
+    optional = query.leader == "optional"
+    ready, reason = services.ready(leader_optional=True) if optional else _readiness(services)
     if not ready:
         raise Unavailable(f"Node '{services.name}' is not ready: {reason}.", ready=False)
     raft = services.raft()
@@ -95,7 +105,7 @@ ROUTES = (
         method="GET",
         path="/ready",
         name="getReady",
-        summary="Whether this node can serve: it has a leader and applied the log",
+        summary="Whether this node can serve: it has a leader, applied the log, and can write to its disks",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_ready,

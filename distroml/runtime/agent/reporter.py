@@ -14,7 +14,7 @@ from distroml import __version__, levels
 from distroml.consensus.peers import Channel
 from distroml.host.capacity import capacity
 from distroml.host.usage import Usage
-from distroml.reports import NodeReport, Reach, WorkerFact
+from distroml.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.runtime.coordinator.worker_versions import for_others
@@ -47,6 +47,8 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     unfit: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""
     data_cache_bytes: int = 0
+    condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
+    """``NodeReport.broken`` and ``NodeReport.condition``."""
 
 
 class Reporter:
@@ -133,6 +135,7 @@ class Reporter:
     def _build(self) -> NodeReport:
         self._sequence += 1
         use = self._usage.now()
+        broken, condition = self._sources.condition()
         return NodeReport(
             node=self._node,
             incarnation=self._incarnation,
@@ -156,6 +159,8 @@ class Reporter:
             state_digest=self._sources.state_digest(),
             reach=self._sources.reach(),
             data_cache_bytes=self._sources.data_cache_bytes,
+            broken=broken,
+            condition=condition,
         )
 
 

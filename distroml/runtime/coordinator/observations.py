@@ -221,6 +221,7 @@ def _telling(report: NodeReport) -> tuple[object, ...]:
         report.ready,
         report.reach,
         report.unfit,
+        report.broken,
         [
             (
                 fact.run_id,

@@ -1,0 +1,119 @@
+"""What a node finds out about itself: its disks, its log, its certificates, its clock and its links."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.config.checked import NodeConfig
+from distroml.consensus.peers import PeerLinks
+from distroml.consensus.raft import RaftNode
+from distroml.host.disk_watch import DiskWatch
+from distroml.host.reserve import Reserve
+from distroml.reports import Condition
+from distroml.runtime.agent.identity import STORE_MARK
+from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.replicas.copies import Copies
+from distroml.security.credentials import ClusterKeyFile
+from distroml.security.renewal import Renewable, keep_current
+
+MEASURE_S: Final = 0.5
+LOG_PATIENCE_S: Final = 3.0
+"""One slow sync is no reason to move ranks."""
+MAX_UNLINKED: Final = 16
+
+_log = logging.getLogger("distroml.node")
+
+
+class SelfCheck:
+    """Gathers that for the node's reports, and keeps the log's reserve and the links' credentials current."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        reserve: Reserve,
+        raft: RaftNode,
+        links: PeerLinks,
+        copies: Copies,
+        blobs: Blobs,
+    ) -> None:
+        self._reserve, self._raft, self._links = reserve, raft, links
+        self._upkeeps = (copies.upkeep, blobs.upkeep)
+        data, store = config.data_dir, config.store_dir
+        mark = None if store.is_relative_to(data) else store / STORE_MARK
+        self._disks = (
+            DiskWatch("data", data, mark=data / "raft", tend=reserve.refill),
+            DiskWatch("store", store, mark=mark),
+        )
+        tls, keys = config.security.tls, config.security.keys
+        self._of_links: dict[str, Renewable] = {}
+        if tls is not None:
+            self._of_links["certificate or CA for its links"] = tls
+        if isinstance(keys, ClusterKeyFile):
+            self._of_links["cluster key"] = keys
+        self._credentials = [*self._of_links.values(), *filter(None, [config.certificate])]
+        self._due_s = 0.0
+        self._log_fails_since_s: float | None = None
+        self._found = ("", Condition())
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Enter it once the log is open, and before the node makes its sockets."""
+        self._reserve.leave_inodes()
+        with contextlib.ExitStack() as stack:
+            for disk in self._disks:
+                disk.start()
+                stack.callback(disk.stop)
+            for what, files in self._of_links.items():
+                renewal = asyncio.create_task(keep_current(files, "this node", what, _log))
+                stack.callback(renewal.cancel)
+            yield
+
+    def now(self) -> tuple[str, Condition]:
+        """Why the node is broken, if it is, and its condition; at most ``MEASURE_S`` old."""
+        now_s = time.monotonic()
+        if now_s >= self._due_s:
+            self._due_s = now_s + MEASURE_S
+            condition = self._condition()
+            troubles = (*(disk.trouble for disk in condition.disks), self._log_trouble(now_s))
+            broken = next(filter(None, troubles), "")
+            if broken != self._found[0]:
+                said = f"gets no new ranks: {broken}" if broken else "can take ranks again"
+                _log.warning("this node %s", said)
+            self._found = (broken, condition)
+        return self._found
+
+    def _log_trouble(self, now_s: float) -> str:
+        trouble = self._raft.trouble
+        if not trouble or self._log_fails_since_s is None:
+            self._log_fails_since_s = now_s if trouble else None
+            return ""
+        lasts = now_s - self._log_fails_since_s >= LOG_PATIENCE_S
+        return f"its log stands still ({trouble})" if lasts else ""
+
+    def _condition(self) -> Condition:
+        raft, links = self._raft.status(), self._links
+        unlinked = links.peers.keys() - links.connected_peers()
+        leads = self._upkeeps if self._raft.is_leader else ()
+        return Condition(
+            disks=tuple(disk.fact() for disk in self._disks),
+            credentials=tuple(
+                replace(fact, refused=files.refused)
+                for files in self._credentials
+                for fact in files.in_use().values()
+            ),
+            clock_set_s=round(time.time() - host_time(), 1),
+            unlinked=tuple(sorted(unlinked)[:MAX_UNLINKED]),
+            awaits=raft.awaits,
+            snapshot_error=raft.snapshot_error,
+            copies_missing=sum(one.lacking for one in leads),
+            files_lost=sum(one.lost for one in leads),
+        )
