@@ -46,6 +46,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     """Whether leaders of the first version are to leave this node's slots alone."""
     unfit: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""
+    notice_s: Callable[[], float | None] = lambda: None
     data_cache_bytes: int = 0
     condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
     """``NodeReport.broken`` and ``NodeReport.condition``."""
@@ -145,6 +146,7 @@ class Reporter:
             workers=self._sources.workers(),
             applied_index=self._sources.applied_index(),
             draining=self.draining,
+            notice_s=self._sources.notice_s(),
             ready=self._sources.ready(),
             unfit=self._sources.unfit(),
             torch_warning=self._sources.torch_warning(),
