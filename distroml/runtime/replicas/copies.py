@@ -63,17 +63,17 @@ class Copies:
         self._state, self._current, self._leaving = state, current, leaving
         self._begun_s = time.time()
         self.own = OwnCopies(directory, landed)
-        self._exchange = Exchange(links)
-        self._fetcher = Fetcher(self.own, self._exchange)
-        self._keeper = Keeper(node, self._exchange, self.neighbours, self._replicas)
+        self.exchange = Exchange(links)
+        self._fetcher = Fetcher(self.own, self.exchange)
+        self._keeper = Keeper(node, self.exchange, self.neighbours, self._replicas)
         self.bringer = Bringer(node, self.own, self._fetcher, self.neighbours)
-        self.store = ClusterStore(self.own, self._exchange, self._keeper)
+        self.store = ClusterStore(self.own, self.exchange, self._keeper)
         self.for_workers = ForWorkers(self._keeper, self.bringer, state, current, shared, handover)
         self.upkeep = Upkeep(
             node,
             voters,
             own=self.own,
-            exchange=self._exchange,
+            exchange=self.exchange,
             fetcher=self._fetcher,
             bringer=self.bringer,
             state=state,
@@ -83,7 +83,7 @@ class Copies:
 
     def start(self) -> None:
         """Answer peers and look after copies from now on."""
-        self._exchange.start(self)
+        self.exchange.start(self)
         self.store.start()
         self.upkeep.start()
 
@@ -92,7 +92,7 @@ class Copies:
         await self.upkeep.stop()
         await self.for_workers.stop()
         await self._fetcher.stop()
-        await self._exchange.stop()
+        await self.exchange.stop()
         self.own.close()
 
     def neighbours(self) -> Neighbours:
@@ -131,14 +131,14 @@ class Copies:
             "mended": self.bringer.counts["mended"],
             "restored": self.upkeep.counts["restored"],
             "not_restored": self.upkeep.counts["failed"],
-            "messages_refused": self._exchange.counts["refused"],
-            "messages_malformed": self._exchange.counts["malformed"],
+            "messages_refused": self.exchange.counts["refused"],
+            "messages_malformed": self.exchange.counts["malformed"],
         }
 
     @property
     def bytes_moved(self) -> dict[str, int]:
         """Bytes of files, by direction."""
-        counts = self._exchange.counts
+        counts = self.exchange.counts
         return {"sent": counts["sent_bytes"], "received": counts["received_bytes"]}
 
     def _replicas(self, job_id: str) -> int | None:

@@ -570,7 +570,7 @@ async def test_only_files_of_checkpoints_are_shown_to_peers(tmp_path: Path) -> N
     async with World(tmp_path, "ab") as world:
         saved_at(world, "a")
         (tmp_path / "a" / "secret").write_text("x")
-        ask = world.nodes["b"]._exchange
+        ask = world.nodes["b"].exchange
         async with within():
             for path in ("secret", "../a/secret", "job-1/../secret", "/etc/passwd"):
                 with pytest.raises(exchange.NotAnswered):
@@ -586,7 +586,7 @@ async def test_a_source_without_the_file_is_told(tmp_path: Path) -> None:
             with pytest.raises(NoGoodCopy):
                 await world.nodes["b"]._fetcher.fetch(gone)
             with pytest.raises(exchange.NotAnswered, match="broken copy"):
-                await world.nodes["c"]._exchange.keep("b", gone, ("a",))
+                await world.nodes["c"].exchange.keep("b", gone, ("a",))
         assert world.holders(shard) == "a"
 
 
