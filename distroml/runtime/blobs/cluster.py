@@ -190,6 +190,8 @@ class Blobs:
                     await run.put(self.node, disk.blobs, sizes)
 
     def _committed(self, job: Job) -> tuple[str, ...]:
+        if job.restored:
+            return ()  # the lost cluster may have deleted them from the store
         return roots.folder_of(self._state().jobs.get(job.job_id, job))
 
     # --- what peers ask ---

@@ -150,6 +150,7 @@ class Collector:
             for node, names in listing.items()
             if job.terminal or node == self._disk.node
             for name in names - needed
+            if run.may_delete(run.path(node, name))
         ]
         due = run.garbage.due_in_store(unneeded, self._monotonic())[:STORE_DELETIONS_PER_LOOK]
         await run.delete(due)

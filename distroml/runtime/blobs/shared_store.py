@@ -74,6 +74,8 @@ class RunStore:
         self.garbage = Garbage()
         self.finished = False
         """The job has ended, and nothing is left to collect."""
+        self._written: set[str] | None = set() if job.restored else None
+        """Of a restored job: the paths that this process has written. Others may be the lost cluster's."""
         self._deleting: set[str] = set()
         """Paths; also those of calls that hang, and that nobody waits for any more."""
 
@@ -97,6 +99,11 @@ class RunStore:
             partial(self.call, partial(_put, blobs, name, size, self.path(node, name)), size)
             for name, size in sizes.items()
         )
+        if self._written is not None:
+            self._written.update(self.path(node, name) for name in sizes)
+
+    def may_delete(self, path: str) -> bool:
+        return self._written is None or path in self._written
 
     async def delete(self, paths: Iterable[str]) -> None:
         await _some_at_once(partial(self.call, partial(self._delete, path)) for path in paths)
@@ -105,6 +112,8 @@ class RunStore:
         self._deleting.add(path)
         try:
             store.delete(path)
+            if self._written is not None:
+                self._written.discard(path)
         finally:
             self._deleting.discard(path)
 
