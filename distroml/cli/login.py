@@ -6,6 +6,7 @@ import asyncio
 import getpass
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import Annotated
 
@@ -22,6 +23,7 @@ from distroml.printable import printable
 from distroml.tokens import PREFIX
 
 MAX_TOKEN_BYTES = 64 * 1024
+MAX_PORT = 65_535
 
 Urls = Annotated[
     str | None,
@@ -36,6 +38,8 @@ def login(
     /,
     *,
     oidc: bool = False,
+    browser: bool = False,
+    port: int = 0,
     ca_file: Path | None = None,
     allow_http: bool = False,
     ctx: Ctx,
@@ -46,16 +50,24 @@ def login(
 
     Args:
         oidc: sign in at the cluster's identity provider instead, with a browser on any device.
+        browser: sign in there with a browser on this machine, where the device flow is blocked.
+        port: of this machine, to which that browser comes back; implies --browser; default: any.
         ca_file: the authority of the nodes' certificates (ca.crt); a copy is saved.
         allow_http: send the token without TLS, on a network that you trust.
     """
+    if not 0 <= port <= MAX_PORT:
+        raise ConfigError(f"--port must be between 1 and {MAX_PORT}.")
+    browser = browser or bool(port)
+    oidc = oidc or browser
     target = find_target(_named(urls, ctx), token="", ca_file=ca_file, allow_http=allow_http)
     options = asyncio.run(_get(target, "/api/sign-in", ctx))
     made = Login(urls=target.urls, authorities=target.authorities, allow_http=target.allow_http)
     if options["accounts"]:
         target.check_confidential()
     if oidc:
-        made = asyncio.run(identity.sign_in(made, _provider(options), _show_code))
+        made = asyncio.run(
+            identity.sign_in(made, _provider(options), _show, browser=browser, port=port)
+        )
         origin = "the identity provider"
     elif options["accounts"]:
         origin = "your input"
@@ -70,6 +82,12 @@ def login(
     else:
         print(printable(_welcome(caller, made)))
         print(f"Saved in {file.path}.")
+    if (
+        oidc
+        and not caller["roles"]
+        and (why := identity.lack_of_roles(made.token or "", options["oidc"]))
+    ):
+        note(why)
     warn_of_variables(made)
     return 0
 
@@ -126,8 +144,20 @@ def _provider(options: Json) -> Json:
     return provider
 
 
-def _show_code(url: str, code: str) -> None:
-    note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
+def _show(url: str, code: str) -> None:
+    if code:
+        note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
+        return
+    note(f"Open {url} in a browser on this machine. Waiting ...")
+    # Elsewhere a browser for text would take over the terminal.
+    if sys.platform == "darwin" or any(
+        map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))
+    ):
+        import webbrowser  # most commands have no need of it
+
+        threading.Thread(
+            target=webbrowser.open, args=(url,), daemon=True
+        ).start()  # it may wait for the browser's end
 
 
 def _read_token(options: Json) -> bytes:

@@ -35,6 +35,7 @@ class Renewal(Struct, frozen=True, kw_only=True):
     client_id: str
     audience: str
     token_endpoint: str
+    client_secret: str = ""
     revocation_endpoint: str = ""
     refresh_token: str = ""
     due_at: float = 0.0
@@ -43,6 +44,12 @@ class Renewal(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"Renewal({self.token_endpoint})"
+
+    @property
+    def client(self) -> dict[str, str]:
+        """The fields by which a form names the client."""
+        secret = {"client_secret": self.client_secret} if self.client_secret else {}
+        return {"client_id": self.client_id, **secret}
 
     @property
     def wants_id_token(self) -> bool:

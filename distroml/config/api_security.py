@@ -99,6 +99,7 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
         scopes=" ".join(settings.oidc_scopes.replace(",", " ").split()) or DEFAULT_SCOPES,
         roles_claim=settings.oidc_roles_claim or ("groups" if grants else "distroml_roles"),
         grants=grants,
+        public_client_secret=settings.oidc_public_client_secret,
         authorities=read_authorities(_path(ca_file), field="oidc_ca") if ca_file else "",
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Struct
@@ -12,6 +12,7 @@ from distroml.accounts import ANYBODY, NOBODY, Role
 from distroml.printable import printable
 
 MAX_NAME_CHARS: Final = 128
+MAX_SHOWN_CHARS: Final = 500
 _PROJECT_ROLE: Final = re.compile(rf"(\*|[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}):({'|'.join(Role)})")
 
 
@@ -36,9 +37,10 @@ def roles_of(claims: Mapping[str, Any], path: str, grants: Sequence[Grant]) -> d
     make a group and call it ``*:admin``.
     """
     claim = _claim_at(claims, path)
-    values = claim if isinstance(claim, list | dict) else [claim]
-    names = {value for value in values if isinstance(value, str)}
+    names = _names_in(claim)
     if grants:
+        if isinstance(claim, list):  # Keycloak lists paths; /a/team is another group than /team
+            names |= {name[1:] for name in names if name.rfind("/") == 0}
         held = [(grant.project, grant.role) for grant in grants if grant.group in names]
     else:
         held = list(filter(None, map(project_role, sorted(names))))
@@ -49,6 +51,18 @@ def roles_of(claims: Mapping[str, Any], path: str, grants: Sequence[Grant]) -> d
     return roles
 
 
+def why_no_roles(claims: Mapping[str, Any], path: str) -> str:
+    """What a token that gives no role has in the claim at ``path``."""
+    if names := _names_in(_claim_at(claims, path)):
+        return f"The token's claim '{path}' has {_shown(names)}; none of that gives a role."
+    if path in _names_in(claims.get("_claim_names")) or claims.get("hasgroups"):
+        return (
+            f"The identity provider has left '{path}' out of the token, as Entra ID does above 200 groups. Have it send "
+            "only the groups that are assigned to the application, or use app roles with oidc_roles_claim = 'roles'."
+        )
+    return f"The token has nothing in '{path}' (oidc_roles_claim); its claims are {_shown(claims)}."
+
+
 def name_of(claims: Mapping[str, Any]) -> str:
     """What to call the caller in lists of jobs and in the audit trail."""
     email = claims.get("email") if claims.get("email_verified") is True else None
@@ -57,6 +71,16 @@ def name_of(claims: Mapping[str, Any]) -> str:
     if name in (ANYBODY.name, NOBODY.name):  # these stand for callers without credentials
         name = f"oidc:{name}"
     return printable(name)[:MAX_NAME_CHARS]
+
+
+def _names_in(claim: object) -> set[str]:
+    values = claim if isinstance(claim, list | dict) else [claim]
+    return {value for value in values if isinstance(value, str)}
+
+
+def _shown(names: Iterable[str]) -> str:
+    text = printable(", ".join(sorted(names)))
+    return text if len(text) <= MAX_SHOWN_CHARS else f"{text[:MAX_SHOWN_CHARS]} ..."
 
 
 def _claim_at(claims: object, path: str) -> object:

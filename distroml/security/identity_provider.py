@@ -28,6 +28,7 @@ class OidcSettings(Struct, frozen=True, kw_only=True):
     scopes: str
     roles_claim: str
     grants: tuple[Grant, ...] = ()
+    public_client_secret: str = ""
     authorities: str = ""
     """PEM; empty: those of the system."""
 
@@ -38,8 +39,10 @@ class Endpoints(Struct, frozen=True, kw_only=True):
     issuer: str
     jwks_uri: str
     token_endpoint: str | None = None
+    authorization_endpoint: str | None = None
     device_authorization_endpoint: str | None = None
     revocation_endpoint: str | None = None
+    scopes_supported: list[str] | None = None
 
 
 class _OAuthError(Struct):
@@ -52,7 +55,12 @@ class ProviderRefused(Unauthorized):
 
     def __init__(self, code: str, description: str | None) -> None:
         said = f"{code}: {description}" if description else code
-        super().__init__(f"The identity provider refused ({said[:MAX_SAID_CHARS]}).")
+        advice = (
+            " The client must be a public one; for Google, set oidc_public_client_secret."
+            if "client_secret" in said
+            else ""
+        )
+        super().__init__(f"The identity provider refused ({said[:MAX_SAID_CHARS]}).{advice}")
         self.code = code
 
 

@@ -124,7 +124,7 @@ async def _started(
     ]
     srun = await asyncio.create_subprocess_exec(
         *(*_SRUN, *options, f"--nodes={len(hosts)}", f"--ntasks={len(hosts)}"),
-        *("env", *for_workers, sys.executable, "-P", "-m", task.__name__, state.root),
+        *("env", *for_workers, sys.executable, "-P", "-m", task.__name__, str(state.root)),
         env={name: text for name, text in os.environ.items() if not name.startswith(_SHARES)},
         stdin=PIPE,
         stdout=PIPE,

@@ -1,4 +1,4 @@
-"""The device flow, and how a saved token is kept fresh."""
+"""The device flow, the browser flow, and how a saved token is kept fresh."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import jwt
 import pytest
 from msgspec.structs import replace
+from yarl import URL
 
 from distroml.client import oidc
 from distroml.client.logins import CredentialsFile, Login
@@ -35,14 +37,32 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return waits
 
 
-async def sign_in(provider: Provider, audience: str = CLIENT_ID) -> Login:
+async def sign_in(provider: Provider, audience: str = CLIENT_ID, **more: str) -> Login:
     options = {
         "issuer": provider.url,
         "client_id": CLIENT_ID,
         "audience": audience,
-        "scopes": "openid",
+        "scopes": "openid offline_access",
+        **more,
     }
-    return await oidc.sign_in(Login(urls=("https://node",)), options, lambda url, code: None)
+    visits = []
+
+    def show(url: str, code: str) -> None:
+        assert url.startswith(provider.url)
+        if not code:
+            visits.append(asyncio.create_task(visit(url)))
+
+    try:
+        return await oidc.sign_in(Login(urls=("https://node",)), options, show)
+    finally:
+        await asyncio.gather(*visits)
+
+
+async def visit(url: str) -> None:
+    """As a browser, in which an older attempt comes back first."""
+    async with aiohttp.ClientSession() as browser:
+        stale = f"{URL(url).query['redirect_uri']}/?state=older&code=older"
+        assert [(await browser.get(one)).status for one in (stale, url)] == [400, 200]
 
 
 async def saved(provider: Provider, directory: Path, **times: float) -> SavedToken:
@@ -68,7 +88,7 @@ async def test_it_polls_at_the_providers_pace_for_the_token_that_nodes_want(
 @pytest.mark.parametrize(
     ("error", "said"),
     [
-        ("access_denied", "access_denied"),
+        ("access_denied", "access_denied.*--browser"),
         ("expired_token", "in time"),
         ("authorization_pending", "in time"),
     ],
@@ -85,9 +105,36 @@ async def test_an_id_token_that_comes_only_with_a_refresh(provider: Provider) ->
     assert jwt.decode(login.token or "", options={"verify_signature": False})["aud"] == CLIENT_ID
 
 
-async def test_a_provider_without_the_device_flow(provider: Provider) -> None:
-    provider.discovery = {"device_authorization_endpoint": None}
+async def test_a_provider_without_either_flow(provider: Provider) -> None:
+    provider.discovery = {"device_authorization_endpoint": None, "authorization_endpoint": None}
     with pytest.raises(Unauthorized, match="does not offer the device flow"):
+        await sign_in(provider)
+
+
+async def test_google_gets_its_secret_also_for_renewal(provider: Provider) -> None:
+    provider.google_secret, provider.polls = "known-to-all", ["authorization_pending"]
+    with pytest.raises(Unauthorized, match="set oidc_public_client_secret"):
+        await sign_in(provider)
+    login = await sign_in(provider, public_client_secret="known-to-all")
+    renewal = (await oidc.renewed(login)).renewal
+    assert renewal
+    assert {renewal.refresh_token} == provider.refresh_tokens
+    assert provider.count("/token") == 4
+
+
+@pytest.mark.parametrize(("device_error", "visits"), [("", 0), ("unauthorized_client", 1)])
+async def test_both_flows_satisfy_a_client_that_enforces_pkce(
+    provider: Provider, device_error: str, visits: int
+) -> None:
+    provider.enforces_pkce, provider.device_error = True, device_error
+    assert (await sign_in(provider)).renewal
+    assert provider.count("/authorize") == visits
+
+
+async def test_a_refusal_in_the_browser_is_told(provider: Provider) -> None:
+    provider.discovery = {"device_authorization_endpoint": None}
+    provider.browser_answer = {"error": "access_denied", "error_description": "not assigned"}
+    with pytest.raises(Unauthorized, match="access_denied: not assigned"):
         await sign_in(provider)
 
 

@@ -7,6 +7,7 @@ import io
 import re
 import shlex
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -78,19 +79,29 @@ async def test_the_recipe_for_three_nodes(
 
 @pytest.mark.slow
 async def test_signing_in_at_an_identity_provider(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("BROWSER", "any")
+    monkeypatch.setattr("webbrowser.open", lambda url: urlopen(url, timeout=30).close())
     async with running_provider() as provider:
-        provider.claims["groups"] = ["team"]
+        provider.google_secret = "known-to-all"
         flags = [
             f"--oidc-issuer={provider.url}",
             f"--oidc-client-id={CLIENT_ID}",
+            "--oidc-public-client-secret=known-to-all",
             "--oidc-roles=team=default:submit",
         ]
         async with LocalCluster(
             tmp_path, nodes=1, slots=0, auth=True, tls=True, arguments=flags
         ) as cluster:
-            await shell(f"distroml login --oidc {cluster.urls[0]} --ca-file {cluster.ca_file}")
+            login = f"distroml login --oidc {cluster.urls[0]} --ca-file {cluster.ca_file}"
+            provider.claims["groups"] = ["/guests"]
+            await shell(f"{login} --browser")
+            assert "'groups' has /guests;" in capsys.readouterr().err
+            assert "researcher has no roles" in cluster.log_tails(10_000)
+            await shell("distroml logout")
+            provider.claims["groups"] = ["/team"]
+            await shell(login)
             assert USER_CODE in capsys.readouterr().err
             async with AsyncClient() as client:
                 assert await client.upload_code(MANUAL.parent / "scripts")

@@ -1,7 +1,9 @@
-"""An OpenID Connect provider on loopback, with the device flow and refresh tokens that work once."""
+"""An OpenID Connect provider on loopback, with the device flow, the browser flow, and refresh tokens that work once."""
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import secrets
 import time
 from collections.abc import AsyncIterator, Mapping
@@ -11,6 +13,7 @@ from typing import Any
 import jwt
 from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric import ec
+from yarl import URL
 
 from distroml.security.identity_provider import OidcSettings
 from tests.fake_nodes import Answer, FakeNode
@@ -35,6 +38,12 @@ class Provider(FakeNode):
         """The errors that polls get before the user has agreed."""
         self.refresh_tokens: set[str] = set()
         self.id_token_at_first = True
+        self.device_error = ""
+        self.enforces_pkce = False
+        self.google_secret = ""
+        """With one it answers as Google does."""
+        self.browser_answer = {"code": "granted"}
+        self._begun: Mapping[str, Any] = {}
         self.add_key()
 
     def settings(self, **changes: Any) -> OidcSettings:
@@ -67,11 +76,36 @@ class Provider(FakeNode):
         form = await request.post()
         if form and form["client_id"] != CLIENT_ID:
             return web.json_response({"error": "invalid_client"}, status=401)
+        if request.path in ("/device", "/authorize"):
+            self._begun = form or request.query
+            if error := self._refusal(request.path):
+                return web.json_response({"error": error}, status=400)
+        if request.path == "/authorize":
+            back = {"state": request.query["state"], **self.browser_answer}
+            raise web.HTTPFound(URL(request.query["redirect_uri"]).with_query(back))
         if request.path == "/revoke":
             self.refresh_tokens.discard(str(form["token"]))
             return web.Response()
         answer = self._grant(form) if request.path == "/token" else self._documents()[request.path]
-        return web.json_response(answer, status=400 if "error" in answer else 200)
+        refused = (
+            428 if self.google_secret and answer.get("error") == "authorization_pending" else 400
+        )
+        return web.json_response(answer, status=refused if "error" in answer else 200)
+
+    def _refusal(self, path: str) -> str:
+        if self.google_secret and "offline_access" in self._begun["scope"]:
+            return "invalid_scope"
+        if self.enforces_pkce and self._begun.get("code_challenge_method") != "S256":
+            return "invalid_request"
+        return self.device_error if path == "/device" else ""
+
+    def _is_proven(self, form: Mapping[str, Any]) -> bool:
+        verifier, challenge = form.get("code_verifier"), None
+        if verifier:
+            digest = hashlib.sha256(verifier.encode()).digest()
+            challenge = base64.urlsafe_b64encode(digest).decode().rstrip("=")
+        begun = self._begun.get("code_challenge"), self._begun.get("redirect_uri")
+        return (challenge, form.get("redirect_uri")) == begun
 
     def _documents(self) -> dict[str, dict[str, Any]]:
         keys = [
@@ -87,6 +121,8 @@ class Provider(FakeNode):
                 "jwks_uri": f"{self.url}/keys",
                 "token_endpoint": f"{self.url}/token",
                 "device_authorization_endpoint": f"{self.url}/device",
+                "authorization_endpoint": f"{self.url}/authorize?realm=a",
+                **({"scopes_supported": ["openid", "email"]} if self.google_secret else {}),
                 "revocation_endpoint": f"{self.url}/revoke",
                 **self.discovery,
             },
@@ -94,15 +130,21 @@ class Provider(FakeNode):
             "/device": {
                 "device_code": "device",
                 "user_code": USER_CODE,
-                "verification_uri": f"{self.url}/confirm",
+                "verification_url"
+                if self.google_secret
+                else "verification_uri": f"{self.url}/confirm",
                 "expires_in": 30,
                 "interval": 1,
             },
         }
 
     def _grant(self, form: Mapping[str, Any]) -> dict[str, Any]:
+        if form.get("client_secret", "") != self.google_secret:
+            return {"error": "invalid_request", "error_description": "client_secret is missing."}
         if form["grant_type"] != "refresh_token":
-            assert form["device_code"] == "device"
+            assert form.get("device_code") == "device" or form["code"] == "granted"
+            if not self._is_proven(form):
+                return {"error": "invalid_grant"}
             if self.polls:
                 return {"error": self.polls.pop(0)}
         elif form["refresh_token"] in self.refresh_tokens:

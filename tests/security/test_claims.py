@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from distroml.accounts import Role
-from distroml.security.claims import Grant, name_of, roles_of
+from distroml.security.claims import Grant, name_of, roles_of, why_no_roles
 
 GRANTS = (Grant("team", "vision", Role.SUBMIT), Grant("staff", "vision", Role.READ))
 
@@ -16,6 +16,7 @@ GRANTS = (Grant("team", "vision", Role.SUBMIT), Grant("staff", "vision", Role.RE
     ("path", "claims"),
     [
         ("groups", {"groups": ["team", "staff", "other", 7, {}]}),
+        ("groups", {"groups": ["/team", "/staff"]}),
         ("sub", {"sub": "team"}),
         ("realm_access.roles", {"realm_access": {"roles": ["team"]}}),
         ("https://example.org/groups", {"https://example.org/groups": ["team"]}),
@@ -26,9 +27,31 @@ def test_groups_give_their_highest_role(path: str, claims: dict[str, Any]) -> No
     assert roles_of(claims, path, GRANTS) == {"vision": "submit"}
 
 
-@pytest.mark.parametrize("outer", [None, 3, ["team"], {"b": "my team"}, {"b": ["*:admin"]}])
+@pytest.mark.parametrize(
+    "outer",
+    [
+        None,
+        3,
+        ["team"],
+        {"b": "my team"},
+        {"b": "/team"},
+        {"b": ["*:admin", "/other/team", "/team/guests"]},
+    ],
+)
 def test_nothing_else_gives_a_role(outer: object) -> None:
     assert roles_of({"a": outer}, "a.b", GRANTS) == {}
+
+
+@pytest.mark.parametrize(
+    ("claims", "said"),
+    [
+        ({"groups": ["/b/team", "a"]}, "has /b/team, a;"),
+        ({"_claim_names": {"groups": "src1"}}, "above 200 groups"),
+        ({"sub": "1", "roles": []}, "its claims are roles, sub."),
+    ],
+)
+def test_a_token_without_roles_is_explained(claims: dict[str, Any], said: str) -> None:
+    assert said in why_no_roles(claims, "groups")
 
 
 def test_without_grants_the_claim_names_roles_with_their_project() -> None:

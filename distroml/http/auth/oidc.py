@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from distroml.accounts import Caller
 from distroml.errors import Unauthorized, Unavailable
-from distroml.security.claims import name_of, roles_of
+from distroml.security.claims import name_of, roles_of, why_no_roles
 from distroml.security.identity_provider import OidcSettings, ask, discover
 
 ALGORITHMS: Final = (
@@ -32,6 +32,8 @@ KEYS_USABLE_S: Final = 24 * 3600.0
 REFETCH_INTERVAL_S: Final = 5.0
 """Anybody can send a token with an unknown key, and must not flood the provider that way."""
 MAX_KEYS: Final = 100
+MAX_WITHOUT_ROLES: Final = 100
+"""People of whom the log says why they have no role; with Google, anybody can have a valid token."""
 _YEAR_9999: Final = 253_370_764_800
 _MALFORMED: Final = (
     jwt.PyJWTError,
@@ -123,6 +125,7 @@ class OidcVerifier:
         self._keys = SigningKeys(settings, monotonic)
         issuer = settings.issuer.rstrip("/")
         self._issuers = (issuer, f"{issuer}/")
+        self._without_roles: set[str] = set()
 
     async def verify(self, token: str) -> Caller:
         """Who has this token.
@@ -138,12 +141,18 @@ class OidcVerifier:
                 raise jwt.ExpiredSignatureError
         except _MALFORMED as error:
             raise Unauthorized(self._explain(error)) from None
-        return Caller(
+        caller = Caller(
             name=name_of(claims),
             roles=roles_of(claims, self._settings.roles_claim, self._settings.grants),
             subject=f"oidc:{required.sub}",
             expires_at=required.exp,
         )
+        told = self._without_roles
+        if not caller.roles and caller.subject not in told and len(told) < MAX_WITHOUT_ROLES:
+            told.add(caller.subject)
+            why = why_no_roles(claims, self._settings.roles_claim)
+            _log.warning("%s has no roles. %s", caller.name, why)
+        return caller
 
     async def _claims(self, token: str) -> dict[str, Any]:
         began_s = self._monotonic()

@@ -10,12 +10,14 @@ from distroml.http.table import Access, Answer, Call, Route, json_response
 
 
 class OidcView(Struct, frozen=True, kw_only=True):
-    """The identity provider whose tokens count. Without a client id there is no device flow."""
+    """The identity provider whose tokens count. Without a client id, clients cannot sign in there."""
 
     issuer: str
     client_id: str | None
     audience: str
     scopes: str
+    roles_claim: str
+    public_client_secret: str | None
 
 
 class SignInView(Struct, frozen=True, kw_only=True):
@@ -34,6 +36,8 @@ async def get_sign_in(call: Call, query: Read) -> web.StreamResponse:
             client_id=oidc.client_id or None,
             audience=oidc.audience,
             scopes=oidc.scopes,
+            roles_claim=oidc.roles_claim,
+            public_client_secret=oidc.public_client_secret or None,
         )
     return json_response(SignInView(accounts=call.services.authenticator.required, oidc=provider))
 

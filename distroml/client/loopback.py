@@ -1,0 +1,46 @@
+"""Where a browser on this machine brings the identity provider's answer (RFC 8252)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Mapping
+from typing import Final
+
+from aiohttp import web
+
+from distroml.errors import ConfigError
+
+STOP_LIMIT_S: Final = 1.0
+
+
+@contextlib.asynccontextmanager
+async def listening(
+    port: int, state: str
+) -> AsyncIterator[tuple[str, asyncio.Future[Mapping[str, str]]]]:
+    """The redirect URI, and the query of the first request there that has this ``state``.
+
+    Args:
+        port: 0 for any that is free.
+    """
+    answer: asyncio.Future[Mapping[str, str]] = asyncio.get_running_loop().create_future()
+
+    async def take(request: web.BaseRequest) -> web.Response:
+        if request.query.get("state") != state or answer.done():
+            return web.Response(status=400, text="This is not the sign-in that DistroML waits for.")
+        answer.set_result(dict(request.query))
+        return web.Response(text="You can close this page; your terminal shows the result.")
+
+    runner = web.ServerRunner(web.Server(take, access_log=None), shutdown_timeout=STOP_LIMIT_S)
+    await runner.setup()
+    try:
+        try:
+            await web.TCPSite(runner, "127.0.0.1", port).start()
+        except OSError as error:
+            why = os.strerror(error.errno or 0)
+            raise ConfigError(f"Port {port} cannot be used: {why}. Give --port another.") from None
+        # By name: Entra ID's portal registers no address, and ignores the port only for this host.
+        yield f"http://localhost:{runner.addresses[0][1]}", answer
+    finally:
+        await runner.cleanup()
