@@ -13,6 +13,7 @@ from typing import IO
 import msgspec
 from msgspec import Struct
 
+from distroml.consensus.disk import ReservingDisk
 from distroml.errors import UNDECODABLE, ConfigError, StoreError
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.interface import exists
@@ -26,7 +27,7 @@ _LOOK_S = 0.02
 """Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
 _STORE_NOTE = "store-dir"
 """In the data directory: the path of the store that was marked last."""
-_STORE_MARK = ".distroml-local-store"
+STORE_MARK = ".distroml-local-store"
 
 
 def unusable(path: Path, error: OSError) -> ConfigError:
@@ -172,16 +173,16 @@ class DataDirectory:
             return
         store, note, told = FileStore(store_dir), self.path / _STORE_NOTE, os.fsencode(store_dir)
         try:
-            if not exists(store, _STORE_MARK):
+            if not exists(store, STORE_MARK):
                 if note.exists() and note.read_bytes() == told:
                     raise ConfigError(
-                        f"store_dir {store_dir} has no file {_STORE_MARK}, which this node had put there: the disk is "
+                        f"store_dir {store_dir} has no file {STORE_MARK}, which this node had put there: the disk is "
                         f"not mounted. Mount it; or, if it was replaced by an empty one, delete {note} first.",
                         field="store_dir",
                     )
                 # Make it durable, with its parent directories, before the note refers to it.
                 owner = f"checkpoint store of node {self._identity['name']}\n"
-                store.put_if_absent(_STORE_MARK, [owner.encode()])
+                store.put_if_absent(STORE_MARK, [owner.encode()])
             _write(note, told)
         except StoreError as error:
             raise ConfigError(
@@ -220,15 +221,11 @@ def _hold(lock: IO[bytes]) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Replace a file, durably."""
-    fresh = path.with_name(f"{path.stem}.tmp")
-    with fresh.open("wb") as file:
-        file.write(content)
-        file.flush()
+    """Replace a file of the data directory, durably; also on a full disk, or the node could not start."""
+    fresh, disk = path.with_name(f"{path.stem}.tmp"), ReservingDisk(path.parent)
+    disk.reserve.leave_inodes()
+    with disk.reserve.spend(lambda: fresh.open("wb")) as file:
+        disk.write(file.fileno(), content)
         os.fsync(file.fileno())
-    fresh.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    disk.replace(fresh, path)
+    disk.sync_directory(path.parent)
