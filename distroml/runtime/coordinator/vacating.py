@@ -68,6 +68,9 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
     if run.generation.vacated or not has_no_successor(turn, run):
         return []
+    views = (turn.survey.views.get(member.node) for member in run.generation.members)
+    if any(one and one.node.drain_deadline and one.notice_s is None for one in views):
+        return []  # its next report tells all nodes the deadline, which a script asks for at once
     number = run.generation.number
     then = "a checkpoint is saved, and the run goes on elsewhere"
     if run.job.spec.script is not None:
