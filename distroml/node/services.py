@@ -173,6 +173,7 @@ class NodeServices:
             "pid": os.getpid(),
             "raft_healthy": not trouble,
             "raft_reason": trouble,
+            "raft_proven": self._parts.raft.status().proven,
             "raft_snapshot_error": self._parts.raft.snapshot_error,
             "warm": self._parts.warm(),
         }
