@@ -86,6 +86,9 @@ COMMANDS: Final[dict[str, int]] = {
     "FailDatasetTask": 7,
     "RemoveDataset": 7,
     "ExecInJob": 8,
+    "ClaimSlots": 10,
+    "DeleteLeftovers": 10,
+    "ConfirmDeletions": 10,
     "BeginBackup": 10,
     "RecordBackup": 10,
 }
@@ -189,6 +192,8 @@ FIELDS: Final[dict[str, int]] = {
     "Result.not_finite_step": 9,
     "Checkpoint.finite": 9,
     "Checkpoint.not_finite_step": 9,
+    "ClusterState.claims": 10,
+    "ClusterState.leftovers": 10,
     "ClusterState.last_backup": 10,
     "JobSpec.node_selector": 10,
     "Node.standing": 10,

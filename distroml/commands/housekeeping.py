@@ -1,11 +1,11 @@
-"""Keeping the list of jobs in order: labels are changed, and ended jobs are removed many at a time."""
+"""Keeping the list of jobs in order: labels are changed, ended jobs are removed many at a time, and their files after them."""
 
 from __future__ import annotations
 
 from collections.abc import Container
 from typing import Final
 
-from distroml.commands.base import Write
+from distroml.commands.base import Command, Write
 from distroml.labels import LabelChange
 from distroml.model import Job
 from distroml.selection import Selection
@@ -34,4 +34,21 @@ class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
         return is_old and job.terminal and job.job_id not in needed and self.selection.matches(job)
 
 
-HousekeepingCommand = LabelJob | PurgeJobs
+class DeleteLeftovers(Write, frozen=True, gc=False, kw_only=True):
+    """Have the files of forgotten jobs of one project deleted."""
+
+    project: str
+    job_ids: tuple[str, ...]
+    """At most ``PURGE_BATCH``."""
+
+
+class ConfirmDeletions(Command, frozen=True, gc=False, kw_only=True):
+    """A node has deleted what it was asked to of these leftovers."""
+
+    node: str
+    """Or ``leftovers.LEADER``."""
+    deleted: dict[str, int]
+    """By job, the index of the ``Deletion``."""
+
+
+HousekeepingCommand = LabelJob | PurgeJobs | DeleteLeftovers | ConfirmDeletions

@@ -37,4 +37,10 @@ class ReleaseSlots(Command, frozen=True, gc=False, kw_only=True):
     """What it will go on from, in words."""
 
 
-PausingCommand = PauseJob | ResumeJob | PreemptRun | ReleaseSlots
+class ClaimSlots(Command, frozen=True, gc=False, kw_only=True):
+    """Others have had to wait for a QUEUED job beside free slots: it keeps its turn until it starts."""
+
+    job_id: str
+
+
+PausingCommand = PauseJob | ResumeJob | PreemptRun | ReleaseSlots | ClaimSlots

@@ -43,6 +43,15 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
     return found
 
 
+def begun_with_jobs(state: ClusterState) -> dict[str, str]:
+    """The jobs, forgotten ones too, with whose checkpoint a job begins that has not ended; each with the id of such a job."""
+    return {
+        job.initial.directory.partition("/")[0]: job.job_id
+        for job in state.jobs.values()
+        if job.initial is not None and not job.terminal
+    }
+
+
 def leaving(checkpoints: Sequence[Checkpoint], steps: Collection[int]) -> tuple[Checkpoint, ...]:
     """The ``steps`` that may be deleted together. Anything that a kept checkpoint refers to is
     kept, transitively."""

@@ -37,6 +37,7 @@ from distroml.consensus.handlers import (
 )
 from distroml.consensus.handlers.auditing import audited
 from distroml.consensus.handlers.change import Context, Handlers, Refused
+from distroml.consensus.shares import keys_to_forget
 from distroml.consensus.state import (
     MAX_KEYS,
     MAX_OUTSTANDING,
@@ -145,8 +146,9 @@ def _keep_key(
     # copy() is 5x as fast as {**} for thousands of keys after a deletion.
     keys = state.keys if context.in_place else state.keys.copy()
     keys[command.key] = KeyRecord(command.request_sha256, outcome)
-    while len(keys) > MAX_KEYS:
-        del keys[next(iter(keys))]
+    if len(keys) > MAX_KEYS:
+        for key in keys_to_forget(state, keys, MAX_KEYS):
+            del keys[key]
     return replace(state, keys=keys)
 
 

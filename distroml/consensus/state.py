@@ -22,6 +22,7 @@ from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
 from distroml.model.backups import LastBackup
 from distroml.model.dataset_tasks import DatasetTask
+from distroml.model.leftovers import Leftover
 from distroml.model.roster import Roster
 from distroml.model.timesheets import ProjectTotals
 from distroml.projects import DEFAULT_PROJECT, Project
@@ -31,7 +32,8 @@ from distroml.worker_groups import WorkerGroups
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
 MAX_JOBS = 20_000
-"""Limit on jobs, including finished ones; the oldest finished ones are evicted."""
+"""Limit on jobs, including finished ones; the oldest finished ones are evicted. Projects share it (``shares``), as
+they do the limits on keys and on the bytes of ended jobs."""
 MAX_KEYS = 20_000
 """Idempotency keys remembered; the oldest is forgotten first."""
 MAX_OUTSTANDING = 4096
@@ -94,6 +96,10 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By the id of their job. That of a running task is in ``jobs``."""
     roster: Roster = Roster()
     """The hosts that the files of datasets are placed on."""
+    claims: dict[str, str] = {}
+    """By project, the oldest first: the QUEUED job for which slots were kept free. It keeps its turn until it starts."""
+    leftovers: dict[str, Leftover] = {}
+    """By the id of the job that they were of."""
     last_backup: LastBackup | None = None
 
     def project(self, name: str) -> Project | None:

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from distroml.model import ADMITTED, Job
+from distroml.model.leftovers import Leftover
 from distroml.projects import Quota
 from distroml.spec import JobSpec
 
@@ -87,9 +88,11 @@ def workers_allowed(quota: Quota, usage: Usage, wanted: int, *, gpus: bool) -> i
     return max(0, int(min(wanted, by_slots, by_gpus)))
 
 
-def stored_bytes(jobs: Iterable[Job]) -> Counter[str]:
+def stored_bytes(jobs: Iterable[Job], leftovers: Iterable[Leftover] = ()) -> Counter[str]:
     """Bytes of checkpoints, kept files and code, by project. Copies do not count, and shared code counts once."""
     stored: Counter[str] = Counter()
+    for one in leftovers:
+        stored[one.project] += one.size_bytes
     code: defaultdict[str, dict[str | None, int]] = defaultdict(dict)
     for job in jobs:
         size_bytes = job.folder.size_bytes if job.folder else 0

@@ -5,17 +5,26 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from distroml.commands import CancelJob
-from distroml.commands.housekeeping import LabelJob, PurgeJobs
+from distroml.commands.housekeeping import ConfirmDeletions, DeleteLeftovers, LabelJob, PurgeJobs
 from distroml.consensus.state import decode_state, encode_state
 from distroml.labels import LabelChange
 from distroml.selection import Selection
 from tests.builders import Log, submit
 
-HOUSEKEEPING_COMMANDS = st.builds(
-    lambda job_id, value: LabelJob(job_id=job_id, change=LabelChange(tags={"best": value})),
-    st.sampled_from(["job-1", "nope"]),
-    st.sampled_from(["", None]),
-) | st.just(PurgeJobs(selection=Selection(tags=(("best", None),))))
+HOUSEKEEPING_COMMANDS = st.one_of(
+    st.builds(
+        lambda job_id, value: LabelJob(job_id=job_id, change=LabelChange(tags={"best": value})),
+        st.sampled_from(["job-1", "nope"]),
+        st.sampled_from(["", None]),
+    ),
+    st.just(PurgeJobs(selection=Selection(tags=(("best", None),)))),
+    st.just(DeleteLeftovers(project="default", job_ids=("job-1",))),
+    st.builds(
+        lambda name, index: ConfirmDeletions(node=name, deleted={"job-1": index}),
+        st.sampled_from("ab"),
+        st.integers(1, 40),
+    ),
+)
 
 
 def with_an_ended_job() -> Log:

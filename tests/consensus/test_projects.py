@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.accounts import ANYBODY, Actor
-from distroml.commands.pausing import PauseJob, PreemptRun, ReleaseSlots, ResumeJob
+from distroml.commands.pausing import ClaimSlots, PauseJob, PreemptRun, ReleaseSlots, ResumeJob
 from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
 from distroml.consensus.state import decode_state, encode_state
 from distroml.consensus.usage import VISIBLE_GPUS, stored_bytes
@@ -42,6 +42,7 @@ PROJECT_COMMANDS = st.one_of(
     st.builds(lambda name: RemoveProject(project=name), _NAME),
     st.builds(lambda job: PauseJob(job_id=job), _JOB),
     st.builds(lambda job: ResumeJob(job_id=job), _JOB),
+    st.builds(lambda job: ClaimSlots(job_id=job), _JOB),
     st.builds(
         lambda j, g: PreemptRun(job_id=j, generation=g, preemption=Preemption(reason="r")),
         _JOB,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from distroml import levels
 from distroml.consensus import usage
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
@@ -76,13 +77,19 @@ def check_storage(state: ClusterState, project: Project, more_bytes: int, what: 
     if limit_bytes is None or not more_bytes:
         return
     own = (job for job in state.jobs.values() if job.spec.project == project.name)
-    stored_bytes = usage.stored_bytes(own).total()
+    stored_bytes = usage.stored_bytes(own, state.leftovers.values())[project.name]
     if stored_bytes + more_bytes > limit_bytes:
         raise Refused(
             "quota-exceeded",
             f"{what} has {more_bytes:,} bytes, and project '{project.name}' stores {stored_bytes:,} of the "
-            f"{limit_bytes:,} that it may. Remove jobs or checkpoints, or {_RAISE}.",
+            f"{limit_bytes:,} that it may. {_to_free(state)}, or {_RAISE}.",
         )
+
+
+def _to_free(state: ClusterState) -> str:
+    if state.level < levels.of_field(ClusterState, "leftovers"):
+        return "Remove jobs or checkpoints"
+    return "Remove checkpoints, free those of removed jobs ('distroml checkpoint leftovers')"
 
 
 def check_ranks(state: ClusterState, job: Job, ranks: int) -> None:
@@ -111,4 +118,5 @@ def charged(state: ClusterState, job: Job, ranks: int) -> ClusterState:
     paid = state.start_debts.get(job.project, 0.0)
     debts = {name: debt - paid for name, debt in state.start_debts.items() if debt > paid}
     debts[job.project] = ranks / find_project(state, job.project).weight
-    return replace(state, start_debts=debts)
+    claims = {name: one for name, one in state.claims.items() if one != job.job_id}
+    return replace(state, start_debts=debts, claims=claims)

@@ -72,7 +72,7 @@ def _targets(state: ClusterState, command: Requested, outcome: Outcome) -> dict[
     """What a command is about, by project."""
     by_project: dict[str, list[str]] = {}
     for job_id in outcome.job_ids or getattr(command, "job_ids", ()):
-        job = state.jobs.get(job_id)
+        job = state.jobs.get(job_id) or state.leftovers.get(job_id)
         by_project.setdefault(job.project if job else "", []).append(job_id)
     if by_project:
         return {project: _listed(job_ids) for project, job_ids in by_project.items()}

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -11,6 +12,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml import levels
+from distroml.consensus.handlers.leftovers import with_leftovers_of
+from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
 from distroml.consensus.timekeeping import counted
 from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus
@@ -90,6 +93,15 @@ def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
     return jobs
 
 
+def forgotten(
+    state: ClusterState, context: Context, job_ids: Sequence[str]
+) -> tuple[ClusterState, tuple[Event, ...]]:
+    """The state without some ended jobs, in a new table, and the events for that. Their files go on counting."""
+    state = with_leftovers_of(state, (state.jobs[job_id] for job_id in job_ids), context.at)
+    events = tuple(new_event(context, "removed", job_id=job_id) for job_id in job_ids)
+    return replace(state, jobs=without_jobs(state, job_ids)), events
+
+
 def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> ClusterState:
     """The state with a changed job in it, which is stamped with when and where."""
     return with_job(*stamped(state, job, context, **changes))
@@ -133,16 +145,22 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
         return state, ()
     if state.level >= 3:  # some more, so that not every end of a job has to look for them
         over_bytes += MAX_ENDED_BYTES // 100
-    removed: list[str] = []
     needed = needed_jobs(state)
     ended = [job for job in state.jobs.values() if job.terminal and job.job_id not in needed]
-    for job in sorted(ended, key=attrgetter("change_index")):
+    ended.sort(key=attrgetter("change_index"))
+    if state.level >= SHARES_LEVEL:
+        sizes: Counter[str] = Counter()
+        for job in state.jobs.values():
+            sizes[job.spec.project] += job.size_bytes
+        entries = ((job.job_id, job.project, job.size_bytes) for job in ended)
+        ended = [state.jobs[one] for one in beyond_their_part(sizes, MAX_ENDED_BYTES, entries)]
+    removed: list[str] = []
+    for job in ended:
         if over_bytes <= 0:
             break
         over_bytes -= job.size_bytes
         removed.append(job.job_id)
-    events = tuple(new_event(context, "removed", job_id=job_id) for job_id in removed)
-    return replace(state, jobs=without_jobs(state, removed)), events
+    return forgotten(state, context, removed)
 
 
 def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:

@@ -23,6 +23,7 @@ from distroml.consensus.handlers.change import (
     updated,
 )
 from distroml.consensus.handlers.jobs import with_new_job
+from distroml.consensus.handlers.leftovers import is_going
 from distroml.consensus.keeping import indispensable, leaving, referred
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import ASSIGNED, Checkpoint, CheckpointStatus, Event, Job, JobStatus
@@ -273,6 +274,7 @@ def _import_checkpoints(
             "conflict", f"The id '{command.job_id}' is taken; nothing is imported over it."
         )
     if job is None:
+        state = _without_leftover(state, command.job_id)
         made = Job(
             job_id=command.job_id,
             run_id=command.run_id,
@@ -314,6 +316,20 @@ def _import_checkpoints(
     changed = updated(state, job, context, checkpoints=checkpoints, removed=removed)
     changed, forgotten = make_room(changed, context)
     return Change(changed, (*forgotten, *events, *told), job.job_id)
+
+
+def _without_leftover(state: ClusterState, job_id: str) -> ClusterState:
+    """The state in which the files of a forgotten job are about to count as those of an imported one."""
+    one = state.leftovers.get(job_id)
+    if one is None:
+        return state
+    if is_going(state, one):
+        raise Refused(
+            "conflict",
+            f"Files of job '{job_id}' are being deleted; import again when 'distroml checkpoint leftovers' no longer says so.",
+        )
+    others = {key: other for key, other in state.leftovers.items() if key != job_id}
+    return replace(state, leftovers=others)
 
 
 HANDLERS: Final[Handlers] = {

@@ -1,4 +1,4 @@
-"""Labels of jobs are changed, and ended jobs are purged."""
+"""Labels of jobs are changed, ended jobs are purged, and the files that they have left are deleted."""
 
 from __future__ import annotations
 
@@ -7,21 +7,29 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.housekeeping import PURGE_BATCH, LabelJob, PurgeJobs
+from distroml.commands.housekeeping import (
+    PURGE_BATCH,
+    ConfirmDeletions,
+    DeleteLeftovers,
+    LabelJob,
+    PurgeJobs,
+)
 from distroml.consensus.handlers.change import (
     Change,
     Context,
     Handlers,
     Refused,
     find_job,
+    forgotten,
     make_room,
     needed_jobs,
-    new_event,
     updated,
-    without_jobs,
 )
+from distroml.consensus.handlers.leftovers import deletion_of
+from distroml.consensus.keeping import begun_with_jobs
 from distroml.consensus.state import ClusterState
 from distroml.labels import MAX_TAGS
+from distroml.model.leftovers import LEADER
 
 
 def _label_job(state: ClusterState, context: Context, command: LabelJob) -> Change:
@@ -42,8 +50,45 @@ def _purge_jobs(state: ClusterState, context: Context, command: PurgeJobs) -> Ch
     needed = needed_jobs(state)
     selected = (job for job in state.jobs.values() if command.removes(job, needed))
     job_ids = tuple(job.job_id for job in islice(selected, PURGE_BATCH))
-    events = tuple(new_event(context, "removed", job_id=job_id) for job_id in job_ids)
-    return Change(replace(state, jobs=without_jobs(state, job_ids)), events, job_ids=job_ids)
+    return Change(*forgotten(state, context, job_ids), job_ids=job_ids)
 
 
-HANDLERS: Final[Handlers] = {LabelJob: _label_job, PurgeJobs: _purge_jobs}
+def _delete_leftovers(state: ClusterState, context: Context, command: DeleteLeftovers) -> Change:
+    users, leftovers = begun_with_jobs(state), state.leftovers.copy()
+    for job_id in command.job_ids:
+        one = leftovers.get(job_id)
+        if one is None or one.project != command.project:
+            raise Refused("not-found", f"No files of a removed job '{job_id}' are known.")
+        if job_id in users:
+            raise Refused(
+                "conflict",
+                f"Job {users[job_id]} begins with a checkpoint of job '{job_id}'; wait until it has ended, or cancel it.",
+            )
+        asked = one.deletion.directories if one.deletion else ()
+        deletion = deletion_of(state, one.store, sorted({*asked, *one.directories}))
+        leftovers[job_id] = replace(one, size_bytes=0, deletion=deletion)
+    return Change(replace(state, leftovers=leftovers))
+
+
+def _confirm_deletions(state: ClusterState, context: Context, command: ConfirmDeletions) -> Change:
+    leftovers = state.leftovers.copy()
+    for job_id, index in command.deleted.items():
+        one = leftovers.get(job_id)
+        if one is None or one.deletion is None or one.deletion.index != index:
+            continue
+        others = (name for name in one.deletion.pending if name != command.node)
+        if pending := tuple(name for name in others if name == LEADER or name in state.nodes):
+            leftovers[job_id] = replace(one, deletion=replace(one.deletion, pending=pending))
+        elif one.size_bytes:
+            leftovers[job_id] = replace(one, deletion=None)
+        else:
+            del leftovers[job_id]
+    return Change(replace(state, leftovers=leftovers))
+
+
+HANDLERS: Final[Handlers] = {
+    LabelJob: _label_job,
+    PurgeJobs: _purge_jobs,
+    DeleteLeftovers: _delete_leftovers,
+    ConfirmDeletions: _confirm_deletions,
+}

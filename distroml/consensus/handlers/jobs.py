@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -18,16 +20,17 @@ from distroml.consensus.handlers.change import (
     Handlers,
     Refused,
     find_job,
+    forgotten,
     moved,
     needed_jobs,
-    new_event,
     told,
     unstarted_event,
-    without_jobs,
 )
 from distroml.consensus.handlers.pins import pinned
+from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part, equal_part
 from distroml.consensus.state import MAX_JOBS, ClusterState
-from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
+from distroml.model import Checkpoint, CheckpointStatus, Event, Job, JobStatus
+from distroml.projects import MAX_PROJECTS
 from distroml.spec import JobSpec
 from distroml.tracking import Progress, targets_of
 
@@ -75,11 +78,12 @@ def _name_of(actor: Actor | None) -> str:
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
     """The state with one more job in it. Raises Refused where there is no room."""
     removed = _to_make_room(state, job)
-    jobs = state.jobs if context.in_place and not removed else without_jobs(state, removed)
-    event = unstarted_event(context, job)
+    gone: tuple[Event, ...] = ()
+    if removed:
+        state, gone = forgotten(state, context, removed)
+    jobs = state.jobs if context.in_place or removed else state.jobs.copy()
     jobs[job.job_id] = job
-    gone = [new_event(context, "removed", job_id=job_id) for job_id in removed]
-    return Change(replace(state, jobs=jobs), (*gone, event), job.job_id)
+    return Change(replace(state, jobs=jobs), (*gone, unstarted_event(context, job)), job.job_id)
 
 
 def _initial(state: ClusterState, spec: JobSpec) -> Checkpoint | None:
@@ -121,11 +125,35 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     count = max(1, MAX_JOBS // 100) if state.level >= 3 else 1
     by_age = sorted(state.jobs.values(), key=attrgetter("change_index"))
     needed = {*needed_jobs(state), new.needs}
-    ended = (job.job_id for job in by_age if job.terminal and job.job_id not in needed)
-    oldest = list(islice(ended, count))
+    ended = (job for job in by_age if job.terminal and job.job_id not in needed)
+    if state.level >= SHARES_LEVEL:
+        return _of_the_largest_projects(state, new.project, ended, count)
+    oldest = [job.job_id for job in islice(ended, count)]
     if not oldest:
         raise Refused(
             "too-many-requests", f"{MAX_JOBS} jobs are waiting or running; submit again later."
+        )
+    return oldest
+
+
+def _of_the_largest_projects(
+    state: ClusterState, project: str, ended: Iterable[Job], count: int
+) -> list[str]:
+    """Up to ``count`` of ``ended``, of projects that have more than an equal part of ``MAX_JOBS``.
+
+    Jobs that have not ended cannot make room. So that they keep nobody out, a project within its part gets in beyond the
+    limit. Beyond twice the limit that part is the one of ``MAX_PROJECTS`` projects, which bounds the table.
+    """
+    counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
+    entries = ((job.job_id, job.project, 1) for job in ended)
+    oldest = list(islice(beyond_their_part(counts, MAX_JOBS, entries), count))
+    crowded = len(state.jobs) >= 2 * MAX_JOBS
+    part = MAX_JOBS // MAX_PROJECTS if crowded else equal_part(counts.values(), MAX_JOBS)
+    if not oldest and counts[project] > part:
+        raise Refused(
+            "too-many-requests",
+            f"The cluster keeps {MAX_JOBS} jobs, and project '{project}' has its part of them ({counts[project] - 1}); "
+            "submit again when some have ended, or remove some.",
         )
     return oldest
 
@@ -191,8 +219,7 @@ def _remove_job(state: ClusterState, context: Context, command: c.RemoveJob) -> 
             f"Job {other.job_id} ({other.name}) begins with the files of job '{job.job_id}', and has not stored them as its "
             "own yet. Wait until it has, or cancel it.",
         )
-    event = new_event(context, "removed", job_id=job.job_id)
-    return Change(replace(state, jobs=without_jobs(state, [job.job_id])), (event,), job.job_id)
+    return Change(*forgotten(state, context, [job.job_id]), job.job_id)
 
 
 HANDLERS: Final[Handlers] = {

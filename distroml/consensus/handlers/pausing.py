@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.pausing import PauseJob, PreemptRun, ReleaseSlots, ResumeJob
+from distroml.commands.pausing import ClaimSlots, PauseJob, PreemptRun, ReleaseSlots, ResumeJob
 from distroml.consensus.handlers.chains import waiting_for
 from distroml.consensus.handlers.change import (
     Change,
@@ -98,7 +98,16 @@ def _release_slots(state: ClusterState, context: Context, command: ReleaseSlots)
     )
 
 
+def _claim_slots(state: ClusterState, context: Context, command: ClaimSlots) -> Change:
+    job = find_job(state, command.job_id)
+    if job.status is not S.QUEUED:
+        raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
+    others = {name: one for name, one in state.claims.items() if name != job.project}
+    return Change(replace(state, claims=others | {job.project: job.job_id}), job_id=job.job_id)
+
+
 HANDLERS: Final[Handlers] = {
+    ClaimSlots: _claim_slots,
     PauseJob: _pause_job,
     ResumeJob: _resume_job,
     PreemptRun: _preempt_run,

@@ -10,6 +10,7 @@ from distroml.commands.projects import ChangeProject, CreateProject, RemoveProje
 from distroml.consensus.handlers.admission import find_project
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.handlers.datasets import without_datasets_of
+from distroml.consensus.handlers.leftovers import disowned
 from distroml.consensus.handlers.webhooks import without_webhooks_of
 from distroml.consensus.state import ClusterState
 from distroml.projects import DEFAULT_PROJECT, MAX_PROJECTS, Project, patched
@@ -54,9 +55,10 @@ def _remove_project(state: ClusterState, context: Context, command: RemoveProjec
         )
     # A later project of the same name must inherit nothing.
     state = replace(
-        without_webhooks_of(without_datasets_of(state, name), name),
+        without_webhooks_of(without_datasets_of(disowned(state, name), name), name),
         projects={key: one for key, one in state.projects.items() if key != name},
         start_debts={key: one for key, one in state.start_debts.items() if key != name},
+        claims={key: one for key, one in state.claims.items() if key != name},
         project_totals={key: one for key, one in state.project_totals.items() if key != name},
         accounts=state.accounts.without_project(name, context.at),
         audit=state.audit.without_project(name),

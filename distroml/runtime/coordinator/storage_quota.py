@@ -47,7 +47,8 @@ def full_projects(state: ClusterState, present: ClusterState) -> frozenset[str]:
     }
     if not limits:
         return frozenset()
-    stored = stored_bytes(job for job in state.jobs.values() if job.spec.project in limits)
+    limited = (job for job in state.jobs.values() if job.spec.project in limits)
+    stored = stored_bytes(limited, state.leftovers.values())
     for job in present.active_jobs():
         if job.project in limits:
             stored[job.project] -= sum(one.size_bytes for one in surplus(present, job))
