@@ -116,6 +116,7 @@ _GROUPS = {
         "cluster:leader": "Show the leader, or hand leadership to another node.",
         "cluster:drain": "Move a node's workers elsewhere after a whole step.",
         "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
+        "backups:backup": "Write a backup of the cluster, or verify one.",
         "certs:certs": "Make and show a cluster's certificates and keys.",
         "slurm:slurm": "Run a job within a Slurm allocation, and resume it in the next.",
         "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",

@@ -15,6 +15,7 @@ from typing import Self
 
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.archive import ArchiveCalls
+from distroml.client.calls.backups import BackupCalls
 from distroml.client.calls.base import job_path
 from distroml.client.calls.checkpoints import CheckpointCalls
 from distroml.client.calls.cluster import ClusterCalls
@@ -36,6 +37,7 @@ __all__ = ["AsyncClient", "Json"]
 
 class AsyncClient(
     AccountCalls,
+    BackupCalls,
     CheckpointCalls,
     ClusterCalls,
     DatasetCalls,

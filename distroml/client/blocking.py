@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.calls.accounts import BlockingAccountCalls
 from distroml.client.calls.archive import BlockingArchiveCalls
+from distroml.client.calls.backups import BlockingBackupCalls
 from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S, BlockingCheckpointCalls
 from distroml.client.calls.cluster import BlockingClusterCalls
 from distroml.client.calls.datasets import BlockingDatasetCalls
@@ -35,6 +36,7 @@ CLOSE_TIMEOUT_S = 5.0
 
 class Client(
     BlockingAccountCalls,
+    BlockingBackupCalls,
     BlockingCheckpointCalls,
     BlockingClusterCalls,
     BlockingDatasetCalls,

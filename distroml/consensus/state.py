@@ -20,7 +20,7 @@ from distroml.consensus.audit import Audit
 from distroml.datasets import Shelf
 from distroml.errors import UNDECODABLE
 from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
-from distroml.model.backups import LastBackup
+from distroml.model.backups import LastBackup, Refounding
 from distroml.model.dataset_tasks import DatasetTask
 from distroml.model.leftovers import Leftover
 from distroml.model.roster import Roster
@@ -101,6 +101,10 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     leftovers: dict[str, Leftover] = {}
     """By the id of the job that they were of."""
     last_backup: LastBackup | None = None
+    files_read_at: float = 0.0
+    """When a backup last said that it reads files. Garbage waits for it."""
+    refoundings: tuple[Refounding, ...] = ()
+    """The last ones, the oldest first."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

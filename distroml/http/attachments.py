@@ -16,7 +16,7 @@ WRITE_BYTES = 256 * 1024
 """A reader must take this much within ``stream_send_timeout_s``."""
 
 
-def attachment(file_name: str, size_bytes: int) -> web.StreamResponse:
+def attachment(file_name: str, size_bytes: int | None) -> web.StreamResponse:
     """A response that is yet to be prepared."""
     plain = re.sub(r"[^A-Za-z0-9 ._=+-]", "_", file_name)
     disposition = f'attachment; filename="{plain}"'

@@ -246,6 +246,14 @@ class Inspection(Protocol):
     async def end_exec(self, node: str, request: wire.EndExec) -> None: ...
 
 
+class Backups(Protocol):
+    """Backups of the whole cluster; see ``distroml.node.backups``."""
+
+    def archive(
+        self, begin: Callable[[], Awaitable[object]], *, with_files: bool
+    ) -> AsyncGenerator[bytes]: ...
+
+
 class Archive(Protocol):
     """The cluster's runs in the database. Raises ``Unavailable``."""
 
@@ -282,6 +290,8 @@ class Services(Protocol):
     def inspection(self) -> Inspection: ...
     @property
     def archive(self) -> Archive | None: ...
+    @property
+    def backups(self) -> Backups: ...
     @property
     def tally(self) -> Tally: ...
     @property

@@ -32,6 +32,7 @@ from distroml.consensus.state import ClusterState, digest_state
 from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
+from distroml.node.backups import check_not_held
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.datasets import NodeDatasets
 from distroml.node.isolating import isolate
@@ -39,6 +40,7 @@ from distroml.node.parts import Parts
 from distroml.node.registration import Registration
 from distroml.node.services import NodeServices
 from distroml.node.tracking import tracking_sources
+from distroml.node.unlisted import Unlisted
 from distroml.reports import NodeReport
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_wire import BarrierWire
@@ -183,8 +185,9 @@ class Composition:
             state=lambda: self.replica.state,
             neighbours=self.copies.neighbours,
             leads=lambda: self.raft.is_leader,
-            confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
+            confirm=self._may_collect_blobs,
         )
+        self.unlisted = Unlisted(config, self.blobs.disk)
         self.datasets = NodeDatasets(
             config,
             blobs=self.blobs,
@@ -270,7 +273,7 @@ class Composition:
             Stores(config.store_dir, config.stores),  # each node cleans its own "local" store
             state=lambda: self.replica.state,
             leads=lambda: self.raft.is_leader,
-            confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
+            confirm=self._may_collect,
             grace_s=settings.orphan_grace_s,
         )
         self.notifier = Notifier(
@@ -336,6 +339,14 @@ class Composition:
         jobs = self.replica.state.jobs
         return ChainMap(jobs, self.archive.pending) if self.archive else jobs
 
+    async def _may_collect(self) -> None:
+        await self.services.read_barrier(CONFIRM_TIMEOUT_S)
+        check_not_held(self.replica.state)
+
+    async def _may_collect_blobs(self) -> None:
+        await self._may_collect()
+        await self.unlisted.blobs(self.replica.state)
+
     def _wire(self) -> None:
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
         self.links.subscribe(Channel.REPORT, self._take_report)
@@ -395,6 +406,7 @@ class Composition:
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
         self.accounts.kick()
+        self.unlisted.history(self.replica.state)
         self.replicator.sweep()
         self._converge_due.set()
         self.copies.for_workers.on_applied()

@@ -22,6 +22,7 @@ from distroml.http.server.addresses import parse_proxies
 from distroml.http.server.crowd import fitting
 from distroml.http.services import Counter
 from distroml.http.streams.job_events import JobEvents
+from distroml.node.backups import NodeBackups
 from distroml.node.counters import counters_of
 from distroml.node.history_view import HistoryView
 from distroml.node.job_files import JobFiles
@@ -46,6 +47,7 @@ class NodeServices:
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
+        self.backups = NodeBackups(parts)
         self.datasets = parts.datasets
         self.inspection = parts.inspection
         chosen = parts.config.settings

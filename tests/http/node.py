@@ -153,6 +153,14 @@ class MemoryHistory:
             self.wakes[job_id].discard(wake)
 
 
+class Backups:
+    """Archives with nothing in them."""
+
+    async def archive(self, begin: Callable[[], Any], *, with_files: bool) -> Any:
+        await begin()
+        yield bytes(1024)
+
+
 class MemoryNode:
     """Implements ``Services``. ``fault`` is raised by the next ``propose`` instead of applying."""
 
@@ -184,6 +192,7 @@ class MemoryNode:
         self.archive: Any = None
         self.datasets: Any = None
         self.inspection = Inspection()
+        self.backups = Backups()
         self.job_files = JobFiles(cast(Any, None))
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)

@@ -1,4 +1,4 @@
-"""The cluster remembers its newest backup."""
+"""The cluster remembers its newest backup, and when one last read files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.consensus.state import ClusterState
 
 
 def _begin(state: ClusterState, context: Context, command: BeginBackup) -> Change:
-    return Change(state)
+    return Change(replace(state, files_read_at=context.at) if command.with_files else state)
 
 
 def _record(state: ClusterState, context: Context, command: RecordBackup) -> Change:

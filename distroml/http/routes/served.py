@@ -5,6 +5,7 @@ from __future__ import annotations
 from distroml.http.routes import (
     archive,
     audit,
+    backups,
     checkpoints,
     cluster,
     code,
@@ -56,6 +57,7 @@ ROUTES: tuple[Route, ...] = (
     *external_workers.ROUTES,
     *cluster.ROUTES,
     *upgrade.ROUTES,
+    *backups.ROUTES,
     *sign_in.ROUTES,
     *session.ROUTES,
     *tokens.ROUTES,

@@ -132,6 +132,8 @@ transferLeadership         401      403  403    403   403  200
 getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
 finishUpgrade              401      403  403    403   403  200
+getBackup                  401      403  403    403   403  200
+noteBackup                 401      403  403    403   403  204
 
 getPrometheus              401      200  200    200   200  200
 getHealth                  200      200  200    200   200  200
@@ -205,6 +207,7 @@ SAMPLES = {
     "changeProject": Sample({"weight": 2}),
     "createToken": Sample({"name": "ci", "roles": {"vision": "read"}}),
     "transferLeadership": Sample({"node": "a"}),
+    "noteBackup": Sample(body={"at": 1.0, "index": 1, "with_files": False}),
     "drainNode": Sample(path={"name": "a"}),
     "getDashboardFile": Sample(path={"name": "main.js"}),
 }
