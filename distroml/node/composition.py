@@ -23,6 +23,7 @@ from distroml.config.checked import (
     reconciler_settings,
 )
 from distroml.consensus.comparison import Comparison
+from distroml.consensus.disk import ReservingDisk
 from distroml.consensus.peers import Address, Channel, PeerLinks
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft import RaftNode
@@ -34,6 +35,7 @@ from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
 from distroml.node.backups import check_not_held
 from distroml.node.checkpoint_files import CheckpointFiles
+from distroml.node.condition import SelfCheck
 from distroml.node.datasets import NodeDatasets
 from distroml.node.isolating import isolate
 from distroml.node.parts import Parts
@@ -95,11 +97,13 @@ class Composition:
             advertise=config.advertise,
         )
         self.replica = Replica()
+        disk = ReservingDisk(config.data_dir)
         self.raft = RaftNode(
             name=config.name,
             voters=tuple(config.voters),
             data_dir=config.data_dir,
             links=self.links,
+            disk=disk,
             machine=self.replica,
             settings=raft_settings(settings),
             clock=time.monotonic,
@@ -111,6 +115,8 @@ class Composition:
             incarnation=incarnation,
             raft=self.raft,
             links=self.links,
+            reserve=disk.reserve,
+            trouble=lambda: self.raft.trouble,
             refusal=(NotLeader, Overloaded, EntryTooLarge),
             level=lambda: self.replica.state.level,
             clock=clock.now,
@@ -230,6 +236,14 @@ class Composition:
             workers=self.supervisor.workers,
             control_path=self.supervisor.control_path,
         )
+        self.self_check = SelfCheck(
+            config,
+            reserve=disk.reserve,
+            raft=self.raft,
+            links=self.links,
+            copies=self.copies,
+            blobs=self.blobs,
+        )
         self.reporter = Reporter(
             node=config.name,
             incarnation=incarnation,
@@ -241,6 +255,7 @@ class Composition:
                 applied_index=lambda: self.replica.state.index,
                 ready=self._warm,
                 unfit=lambda: self.supervisor.unfit,
+                condition=self.self_check.now,
                 torch_warning=lambda: self.supervisor.torch_warning,
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.comparison.newest,
