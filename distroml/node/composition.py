@@ -38,6 +38,7 @@ from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.condition import SelfCheck
 from distroml.node.datasets import NodeDatasets
 from distroml.node.isolating import isolate
+from distroml.node.notices import Notices
 from distroml.node.parts import Parts
 from distroml.node.registration import Registration
 from distroml.node.services import NodeServices
@@ -211,6 +212,7 @@ class Composition:
             nodes=lambda: self.replica.state.nodes,
             changed=self._local_change,
         )
+        self.notices = Notices(config, lambda: self.replica.state)
         self.supervisor = Supervisor(
             local,
             sink=HistorySink(metrics=self.writer.take_metrics, logs=self.writer.take_logs),
@@ -218,6 +220,7 @@ class Composition:
             changed=self._local_change,
             arrived=self.barriers.arrive,
             rank_host=lambda: self.doors.host,
+            notice_s=self.observations.notice_s,
             copies=self.copies.for_workers,
             sandboxes=isolation.sandboxes,
             folders=FolderService(
@@ -260,6 +263,7 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.comparison.newest,
                 reach=self.doors.reach,
+                notice_s=self.notices.left_s,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
                     config.name, self.replica.state, self.observations.report
