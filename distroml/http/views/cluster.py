@@ -228,7 +228,7 @@ def node_views(
                 connected=seen.connected if seen else False,
                 heartbeat_age_s=round(seen.age_s, 3) if seen else None,
                 ready=report.ready if report else False,
-                unfit=report.unfit if report else "",
+                unfit=(report.unfit or report.broken) if report else "",
                 torch_warning=report.torch_warning if report else "",
                 drained=node.drained,
                 set_aside=_set_aside(node, caller),
@@ -311,7 +311,7 @@ def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) ->
     total = taken = 0
     for name, node in sorted(state.nodes.items()):
         seen = _current(node, observed)
-        unfit = seen is not None and seen.report.unfit
+        unfit = seen is not None and (seen.report.unfit or seen.report.broken)
         serves = node.status is NodeStatus.ALIVE and not node.standing.is_aside_for(ALL_PROJECTS)
         offered = node.slots if serves and not unfit else 0
         busy = used.get(name, 0)

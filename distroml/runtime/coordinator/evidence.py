@@ -111,6 +111,9 @@ def gather(
     return found
 
 
+_STARTING = (WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
+
+
 class _Scene(Struct, frozen=True):
     job: Job
     generation: Generation
@@ -124,14 +127,15 @@ class _Scene(Struct, frozen=True):
 def _against(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence | None:
     if fact is not None and fact.outcome is not None:
         return None  # its work is done and its last shard durable, whatever became of it since
-    node_gone = scene.survey.gone(member)
+    starting = fact is None or fact.phase in _STARTING
+    node_gone = scene.survey.gone(member, starting=starting)
     # A node that announced its end explains how its workers ended.
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
     if fact is not None and is_out(fact):
         if not left:
             return _of_worker(member, fact)
     elif scene.may_move:
-        node_gone = scene.survey.gone(member, may_move=True)
+        node_gone = scene.survey.gone(member, may_move=True, starting=starting)
     if node_gone is not None and node_gone.kind is FailureKind.NODE_LOST and _trains_on(scene):
         return None
     if node_gone is not None:

@@ -91,7 +91,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     @property
     def unfit(self) -> str:
         """Why no worker can be started there; empty if no problem is known."""
-        return self.report.unfit if self.report is not None else ""
+        return (self.report.unfit or self.report.broken) if self.report is not None else ""
 
     @property
     def inventory(self) -> Inventory:
@@ -147,10 +147,13 @@ class Survey(Struct, frozen=True, kw_only=True):
             if view.changed
         ]
 
-    def gone(self, member: Member, *, may_move: bool = False) -> GoneNode | None:
+    def gone(
+        self, member: Member, *, may_move: bool = False, starting: bool = False
+    ) -> GoneNode | None:
         """Why the node of ``member`` cannot hold it any more; None if it can.
 
-        With ``may_move`` a node that shuts down holds it until the planned change is made.
+        With ``may_move`` a node that shuts down holds it until the planned change is made. A broken node holds
+        it unless it is still ``starting``.
         """
         view = self.views.get(member.node)
         if view is None:
@@ -166,7 +169,8 @@ class Survey(Struct, frozen=True, kw_only=True):
             return GoneNode(FailureKind.NODE_LEFT, f"is past its deadline ({view.reason})")
         if view.leaving and not may_move:
             return GoneNode(FailureKind.NODE_LEFT, f"is draining ({view.reason})")
-        if view.unfit:  # not the job's fault, so no restart is counted
+        if view.report and (view.report.unfit or (starting and view.report.broken)):
+            # Not the job's fault, so no restart is counted.
             return GoneNode(FailureKind.NODE_LEFT, f"cannot start workers ({view.unfit})")
         return None
 
