@@ -20,7 +20,7 @@ from distroml.node.endings import (
     raise_for_dead,
     stopping_parts,
 )
-from distroml.node.registration import FAREWELL_TIMEOUT_S
+from distroml.node.registration import FAREWELL_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
 from distroml.node.tracing import start_tracing
 from distroml.runtime.wakeups import wait_and_clear
 
@@ -28,6 +28,8 @@ CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""
 CONVERGE_PAUSE_PARTS = 3.0
 """Pause after a comparison, as a multiple of its duration."""
+GOODBYE_S, GOODBYE_SHARE = 3.0, 0.25
+"""What the node keeps of ``stop_deadline_s`` to leave the cluster and end; of a short one, that share."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -118,13 +120,15 @@ class Node(Composition):
         stack.push_async_callback(self.collector.stop)
         self.notifier.start()
         stack.push_async_callback(self.notifier.stop)
-        loops = (
+        loops = [
             asyncio.create_task(self._converge(), name="converge"),
             asyncio.create_task(self.heartbeats.run(), name="heartbeats"),
             asyncio.create_task(self.accounts.run(), name="accounts"),
             asyncio.create_task(self.tracking.run(), name="tracking"),
             asyncio.create_task(self.datasets.finisher.run(), name="datasets"),
-        )
+        ]
+        if self.config.settings.notice_file:
+            loops.append(asyncio.create_task(self.notices.watch(self._on_notice), name="notices"))
         for loop in loops:
             stack.callback(loop.cancel)
         _log.info(
@@ -165,15 +169,21 @@ class Node(Composition):
         """On SIGTERM: leave the cluster and hand leadership over. The exit stack then stops the workers."""
         self.stopping = True
         _log.info("stopping")
-        self.reporter.draining = True
-        self.reporter.kick()
-        await self.registration.leave()
+        given_s = self.config.settings.stop_deadline_s
+        ranks_s = given_s - min(GOODBYE_S, given_s * GOODBYE_SHARE) if given_s else None
+        self.notices.signalled(ranks_s or MOVE_TIMEOUT_S + SAVE_TIMEOUT_S)
+        self._on_notice()
+        await self.registration.leave(ranks_s)
         leave_within(STOP_LIMIT_S)
         if self.raft.is_leader and len(self.config.voters) > 1:
             with contextlib.suppress(Exception):
                 await self.raft.transfer_leadership(timeout_s=FAREWELL_TIMEOUT_S)
         if self.archive is not None:
             await self.archive.drain()
+
+    def _on_notice(self) -> None:
+        self.reporter.draining = self.notices.closes
+        self.reporter.kick()
 
     async def _converge(self) -> None:
         while True:

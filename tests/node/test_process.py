@@ -49,7 +49,7 @@ async def test_the_limit_of_the_stop_begins_after_ranks_have_saved_their_state(
     told: list[object] = []
     node = Node(_config(tmp_path), 1)
 
-    async def leave() -> None:
+    async def leave(within_s: float | None) -> None:
         told.append("left")
 
     monkeypatch.setattr(lifecycle, "leave_within", told.append)
