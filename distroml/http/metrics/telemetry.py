@@ -21,6 +21,7 @@ from distroml.http.metrics.jobs import job_metrics
 from distroml.http.metrics.nodes import node_metrics
 from distroml.http.metrics.projects import ProjectJobs, quota_metrics
 from distroml.http.metrics.request_counts import RequestCounts
+from distroml.http.metrics.standing import set_aside
 from distroml.http.metrics.timesheets import node_failures, timesheet_metrics
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
@@ -56,6 +57,7 @@ class Telemetry:
             return  # other projects contribute to the rest
         if has_timesheets:
             yield node_failures(state)
+        yield set_aside(state)
         yield from self.requests.collect()
         yield from self._server(services)
         yield from _counters(services)

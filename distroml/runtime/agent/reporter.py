@@ -14,6 +14,7 @@ from distroml import __version__, levels
 from distroml.consensus.peers import Channel
 from distroml.host.capacity import capacity
 from distroml.host.usage import Usage
+from distroml.model.inventory import Inventory
 from distroml.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
@@ -42,6 +43,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     workers_since: Callable[[], int] = lambda: 0
     state_digest: Callable[[], tuple[int, str]] = lambda: (0, "")
     reach: Callable[[], Reach] = Reach
+    inventory: Callable[[], Inventory] = Inventory
     must_reserve: Callable[[], bool] = lambda: False
     """Whether leaders of the first version are to leave this node's slots alone."""
     unfit: Callable[[], str] = lambda: ""
@@ -160,6 +162,7 @@ class Reporter:
             level=levels.NEWEST,
             state_digest=self._sources.state_digest(),
             reach=self._sources.reach(),
+            inventory=self._sources.inventory(),
             data_cache_bytes=self._sources.data_cache_bytes,
             broken=broken,
             condition=condition,
