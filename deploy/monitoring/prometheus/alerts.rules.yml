@@ -84,8 +84,58 @@ groups:
             Renew it; see "TLS on the API" in docs/security.md. If you have, the node's log says why it refused the
             new one.
 
+      - alert: DistroMLLinkCertificateExpiring
+        expr: >-
+          min by (cluster, instance) ({__name__=~"distroml_links(_ca)?_certificate_expiry_timestamp_seconds"})
+          - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate or CA of the links of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          description: >-
+            After that no node can connect with it anew. `distroml doctor` says which one it is; see "Renewing
+            certificates and keys" in docs/security.md.
+
+      - alert: DistroMLCredentialsRefused
+        expr: max by (cluster, instance) (distroml_credentials_refused) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The files of a certificate or key of {{ $labels.instance }} cannot be used.
+          description: It goes on with the previous one, but might not start again. `distroml doctor` says what is wrong.
+
   - name: distroml.nodes
     rules:
+      - alert: DistroMLNodeBroken
+        expr: max by (cluster, node) (distroml_node_broken) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.node }} cannot write to a disk, and gets no ranks.
+          description: >-
+            Its running jobs cannot save there. `distroml doctor` says why. If a job has filled the disk, cancel and
+            remove it; see docs/operations/disks.md.
+
+      - alert: DistroMLDiskNearlyFull
+        expr: >-
+          min by (cluster, node) (distroml_node_disk_free_bytes / distroml_node_disk_size_bytes) < 0.1
+          or min by (cluster, node) (distroml_node_disk_free_inodes / distroml_node_disk_inodes) < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A disk of node {{ $labels.node }} has {{ $value | humanizePercentage }} of its bytes or inodes left.
+          description: >-
+            `distroml doctor` says which. Remove old jobs with `distroml purge`, or enlarge the disk; see
+            docs/operations/disks.md.
+
+      - alert: DistroMLNodeSetAside
+        expr: max by (cluster, node) (distroml_node_set_aside) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and ran elsewhere.
+          description: >-
+            `distroml nodes` says which. Mend the host, then run `distroml drain {{ $labels.node }} --undo`.
+
       - alert: DistroMLNodeLost
         expr: node:distroml_node_status:max{status="LOST"}
         for: 5m

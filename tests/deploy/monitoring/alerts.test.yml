@@ -106,6 +106,61 @@ tests:
         eval_time: 1m
         exp_samples: [{labels: '{cluster="bad", instance="a"}', value: 1}]
 
+  - name: DistroMLLinkCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'distroml_links_certificate_expiry_timestamp_seconds{cluster="bad", instance="a"}', values: 9000000x1}
+      - {series: 'distroml_links_ca_certificate_expiry_timestamp_seconds{cluster="bad", instance="a"}', values: 1200000x1}
+      - {series: 'distroml_links_certificate_expiry_timestamp_seconds{cluster="in_15_days", instance="a"}', values: 1296000x1}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLLinkCertificateExpiring", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{cluster="bad", instance="a"}', value: 1}]
+
+  - name: DistroMLCredentialsRefused
+    interval: 1m
+    input_series:
+      - {series: 'distroml_credentials_refused{cluster="bad", instance="a", use="links"}', values: 1x11}
+      - {series: 'distroml_credentials_refused{cluster="being_replaced", instance="a", use="links"}', values: 0x8 1x2}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLCredentialsRefused", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{cluster="bad", instance="a"}', value: 1}]
+
+  - name: DistroMLNodeBroken
+    interval: 1m
+    input_series:
+      - {series: 'distroml_node_broken{cluster="bad", node="b"}', values: 1x3}
+      - {series: 'distroml_node_broken{cluster="briefly", node="b"}', values: 0 0 0 1}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLNodeBroken", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
+
+  - name: DistroMLDiskNearlyFull
+    interval: 1m
+    input_series:
+      - {series: 'distroml_node_disk_free_bytes{cluster="bad", node="b", disk="data"}', values: 50x11}
+      - {series: 'distroml_node_disk_size_bytes{cluster="bad", node="b", disk="data"}', values: 100x11}
+      - {series: 'distroml_node_disk_free_inodes{cluster="bad", node="b", disk="data"}', values: 9x11}
+      - {series: 'distroml_node_disk_inodes{cluster="bad", node="b", disk="data"}', values: 100x11}
+      - {series: 'distroml_node_disk_free_bytes{cluster="roomy", node="b", disk="data"}', values: 11x11}
+      - {series: 'distroml_node_disk_size_bytes{cluster="roomy", node="b", disk="data"}', values: 100x11}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLDiskNearlyFull", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
+
+  - name: DistroMLNodeSetAside
+    interval: 1m
+    input_series:
+      - {series: 'distroml_node_set_aside{cluster="bad", node="b"}', values: 1x6}
+      - {series: 'distroml_node_set_aside{cluster="taken_back", node="b"}', values: 1x3 0x2}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLNodeSetAside", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
+
   - name: DistroMLNodeLost
     interval: 1m
     input_series:
