@@ -82,8 +82,9 @@ class SelfCheck:
         now_s = time.monotonic()
         if now_s >= self._due_s:
             self._due_s = now_s + MEASURE_S
-            condition = self._condition()
-            troubles = (*(disk.trouble for disk in condition.disks), self._log_trouble(now_s))
+            log_trouble = self._log_trouble(now_s)
+            condition = self._condition(log_trouble)
+            troubles = (*(disk.trouble for disk in condition.disks), log_trouble)
             broken = next(filter(None, troubles), "")
             if broken != self._found[0]:
                 said = f"gets no new ranks: {broken}" if broken else "can take ranks again"
@@ -99,7 +100,7 @@ class SelfCheck:
         lasts = now_s - self._log_fails_since_s >= LOG_PATIENCE_S
         return f"its log stands still ({trouble})" if lasts else ""
 
-    def _condition(self) -> Condition:
+    def _condition(self, log_trouble: str) -> Condition:
         raft, links = self._raft.status(), self._links
         unlinked = links.peers.keys() - links.connected_peers()
         leads = self._upkeeps if self._raft.is_leader else ()
@@ -112,7 +113,7 @@ class SelfCheck:
             ),
             clock_set_s=round(time.time() - host_time(), 1),
             unlinked=tuple(sorted(unlinked)[:MAX_UNLINKED]),
-            awaits=raft.awaits,
+            awaits=log_trouble or raft.awaits,
             snapshot_error=raft.snapshot_error,
             copies_missing=sum(one.lacking for one in leads),
             files_lost=sum(one.lost for one in leads),

@@ -1,4 +1,4 @@
-"""Operations: health, readiness, Prometheus metrics, the API's own description, problem types."""
+"""Operations: health, readiness, a checkup, Prometheus metrics, the API's own description, problem types."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from distroml.http import problems
 from distroml.http.limits import Query
 from distroml.http.services import Services
 from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.views.checkup import Checkup, checkup
 from distroml.http.views.cluster import HealthView, ReadyView
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -68,6 +69,13 @@ async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
     return json_response(ReadyView(True, services.name, raft.leader, services.state().index))
 
 
+async def get_checkup(call: Call, query: Query) -> web.StreamResponse:
+    """What is wrong with the cluster, as far as this node knows. It needs no leader."""
+    node = call.services
+    facts = (node.state(), node.observed(), node.raft(), node.differing())
+    return json_response(checkup(*facts, name=node.name, now=call.now))
+
+
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
     """Prometheus text format. Counts over all projects need a role in all of them."""
     body = await call.shared.telemetry.exposition(call.services, call.caller)
@@ -114,6 +122,18 @@ ROUTES = (
         errors=(Unavailable,),
         gated=False,
         rate_limited=False,
+    ),
+    Route(
+        method="GET",
+        path="/api/cluster/checkup",
+        name="getCheckup",
+        summary="What is wrong with the cluster, and what to do",
+        tag="operations",
+        access=Access.CLUSTER_ADMIN,
+        handler=get_checkup,
+        answers=(Answer(200, "Findings by check", Checkup),),
+        probe=True,
+        stale_ok=True,
     ),
     Route(
         method="GET",

@@ -1,0 +1,333 @@
+"""The checks of ``distroml doctor``: what is wrong with a cluster as one node knows it, and what to do. Pure."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from distroml import levels
+from distroml.accounts import ALL_PROJECTS
+from distroml.commands.backups import RecordBackup
+from distroml.consensus.state import ClusterState
+from distroml.http.services import ObservedNode, RaftView
+from distroml.http.views.upgrade import ClusterView, cluster_view
+from distroml.model import NodeStatus
+from distroml.reports import ALL_NODES, Condition, DiskFact
+from distroml.security.renewal import TITLES, expiry, utc
+
+SILENT_S: Final = 10.0
+"""An older report no longer describes its node."""
+LOW_SHARE: Final = 0.1
+CLOCK_S: Final = 2.0
+"""A report that is late looks like a clock that is behind, so less than this tells nothing."""
+BACKUP_AGE_S: Final = 7 * 86_400.0
+
+Severity = Literal["error", "warning", "note"]
+
+
+class Finding(Struct, frozen=True):
+    """One thing that a check has found."""
+
+    severity: Annotated[
+        Severity, Meta(description="error: something does not work; warning: it may soon not")
+    ]
+    node: Annotated[str | None, Meta(description="null: it is about the whole cluster")]
+    problem: str
+    advice: str = ""
+
+
+class Checkup(Struct, frozen=True, kw_only=True):
+    """The cluster as the answering node knows it, also without a leader."""
+
+    self: str
+    leader: str | None
+    urls: Annotated[
+        dict[str, str], Meta(description="base URL of each node that has not left, by name")
+    ]
+    heard: Annotated[list[str], Meta(description="the nodes whose reports were checked")]
+    checks: Annotated[
+        dict[str, list[Finding]], Meta(description="by check; empty where all is well")
+    ]
+
+
+class _Facts(Struct, frozen=True, kw_only=True):
+    name: str
+    now: float
+    state: ClusterState
+    raft: RaftView
+    upgrade: ClusterView
+    heard: dict[str, ObservedNode]
+    conditions: dict[str, Condition]
+
+
+def checkup(
+    state: ClusterState,
+    observed: Mapping[str, ObservedNode],
+    raft: RaftView,
+    differing: Mapping[str, int],
+    *,
+    name: str,
+    now: float,
+) -> Checkup:
+    """Run all checks. Reports decide who runs: without a leader, the statuses in the state are out of date."""
+    heard = {
+        node: seen
+        for node, seen in sorted(observed.items())
+        if seen.connected and seen.age_s <= SILENT_S
+    }
+    facts = _Facts(
+        name=name,
+        now=now,
+        state=state,
+        raft=raft,
+        upgrade=cluster_view(state, observed, raft, differing),
+        heard=heard,
+        conditions={node: c for node, seen in heard.items() if (c := seen.report.condition)},
+    )
+    return Checkup(
+        self=name,
+        leader=raft.leader,
+        urls={n: one.http for n, one in state.nodes.items() if one.status is not NodeStatus.LEFT},
+        heard=list(heard),
+        checks={check: list(run(facts)) for check, run in _CHECKS.items()},
+    )
+
+
+def _voters(facts: _Facts) -> Iterator[Finding]:
+    voters = facts.raft.voters
+    unusable = list(_unusable_voters(facts))
+    counting, majority = len(voters) - len(unusable), len(voters) // 2 + 1
+    if facts.raft.leader is None:
+        yield Finding(
+            "error",
+            None,
+            f"{facts.name} knows no leader; {counting} of {len(voters)} voters count, and {majority} must",
+            "Mend the voters and their links. Delete no data directory. If most are lost for good, see docs/operations/backup.md."
+            if counting < majority
+            else "An election takes seconds. If this lasts, mend what the checks of links and disks show.",
+        )
+    yield from unusable
+    if len(voters) % 2 == 0:
+        yield Finding(
+            "warning",
+            None,
+            f"{len(voters)} voters survive no more failures than {len(voters) - 1}",
+            "Add one with 'distroml voter add NODE', or remove one.",
+        )
+    for one in facts.upgrade.differing:
+        yield Finding(
+            "error",
+            one.node,
+            f"its state differs from that of {facts.name} at entry {one.index}",
+            "Follow 'If the states of nodes differ' in docs/upgrades.md.",
+        )
+
+
+def _unusable_voters(facts: _Facts) -> Iterator[Finding]:
+    for name in facts.raft.voters:
+        condition = facts.conditions.get(name, Condition())
+        if name not in facts.heard:
+            yield Finding(
+                "error",
+                name,
+                f"this voter is down, or cut off from {facts.name}",
+                f"Start it, and stop no other voter until then. If it is lost for good: 'distroml voter remove {name}'.",
+            )
+        elif condition.awaits:
+            advice = "Stop no voter until it does, and mend its disk if that is the cause."
+            yield Finding("error", name, f"its vote does not count: {condition.awaits}", advice)
+
+
+def _nodes(facts: _Facts) -> Iterator[Finding]:
+    for name, node in sorted(facts.state.nodes.items()):
+        undo = f"'distroml drain {name} --undo'"
+        if name not in facts.heard:
+            if name not in facts.raft.voters and node.status is not NodeStatus.LEFT:
+                problem = f"this learner is down, or cut off from {facts.name}"
+                yield Finding("warning", name, problem, "Start it, unless it is gone for good.")
+        elif node.drained:
+            yield Finding("note", name, "it is drained", f"When it is to get ranks again: {undo}.")
+        if projects := node.standing.aside_for:
+            whose = "all jobs" if ALL_PROJECTS in projects else f"the jobs of {', '.join(projects)}"
+            yield Finding(
+                "warning",
+                name,
+                f"it is set aside for {whose}, since different jobs failed there and ran elsewhere",
+                f"'distroml nodes' names them. Mend the host, then {undo}.",
+            )
+    for name, seen in facts.heard.items():
+        if unfit := seen.report.unfit:
+            yield Finding("error", name, f"it cannot start workers: {unfit}", "Its log has more.")
+        if warning := seen.report.torch_warning:
+            yield Finding("warning", name, warning, "Restart it once torch is replaced.")
+
+
+def _links(facts: _Facts) -> Iterator[Finding]:
+    for name, seen in facts.heard.items():
+        condition = facts.conditions.get(name, Condition())
+        if unlinked := [peer for peer in condition.unlinked if peer in facts.heard]:
+            yield Finding(
+                "error",
+                name,
+                f"it has no link with {', '.join(unlinked)}",
+                "Let them reach each other's peer port. If one refuses the other, their logs say why.",
+            )
+        if apart := seen.report.reach.apart:
+            others = "any other node" if ALL_NODES in apart else ", ".join(apart)
+            yield Finding(
+                "warning",
+                name,
+                f"its ranks cannot connect with those of {others}, so no job gets both",
+                "Open the firewall between them; see 'Addresses' in docs/operations.md.",
+            )
+
+
+def _disks(facts: _Facts) -> Iterator[Finding]:
+    room = "Cancel or remove jobs, or delete other files there; see docs/operations/disks.md."
+    for name, condition in facts.conditions.items():
+        # The store is usually on the data directory's disk, which is then named once.
+        sizes = set()
+        for disk in condition.disks:
+            size = (disk.size_bytes, disk.inodes, bool(disk.trouble))
+            if size in sizes:
+                continue
+            sizes.add(size)
+            if disk.trouble:
+                advice = (
+                    room if _shortage(disk) else "Mount or repair it; the node needs no restart."
+                )
+                yield Finding("error", name, f"it gets no ranks: {disk.trouble}", advice)
+            elif shortage := _shortage(disk):
+                yield Finding("warning", name, f"its {disk.use} disk has {shortage}", room)
+        broken = facts.heard[name].report.broken
+        if broken and not any(disk.trouble for disk in condition.disks):
+            yield Finding(
+                "error", name, f"it gets no ranks: {broken}", "Check its disk and its log."
+            )
+        if condition.snapshot_error:
+            problem = f"its log grows, since snapshots fail: {condition.snapshot_error}"
+            yield Finding("error", name, problem, "'distroml purge' makes the state smaller.")
+
+
+def _shortage(disk: DiskFact) -> str:
+    if disk.free_bytes < LOW_SHARE * disk.size_bytes:
+        return f"{disk.free_bytes / 2**20:,.0f} of {disk.size_bytes / 2**20:,.0f} MiB free"
+    if disk.free_inodes < LOW_SHARE * disk.inodes:
+        return f"{disk.free_inodes:,} of {disk.inodes:,} inodes free"
+    return ""
+
+
+def _certificates(facts: _Facts) -> Iterator[Finding]:
+    renew = "Replace its files; see 'Renewing certificates and keys' in docs/security.md."
+    everyone = [(name, one) for name, c in facts.conditions.items() for one in c.credentials]
+    acceptors: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    for name, one in everyone:
+        acceptors.setdefault((one.use, one.accepted), []).append(name)
+    for name, one in everyone:
+        if one.expires_at is not None and (ends := expiry(one, facts.now)):
+            yield Finding("warning" if one.expires_at > facts.now else "error", name, ends, renew)
+        if one.refused and one.use != "links_ca":  # which is refused together with the certificate
+            problem = f"it keeps {TITLES[one.use]} that it had, since {one.refused}"
+            yield Finding("warning", name, problem, "Mend that before the node is restarted.")
+        refusing = [
+            other
+            for (use, accepted), names in acceptors.items()
+            if use == one.use and one.shown and one.shown not in accepted
+            for other in names
+        ]
+        if refusing:
+            yield Finding(
+                "error",
+                name,
+                f"{TITLES[one.use]} that it uses is unknown to {', '.join(sorted(refusing))}, so no new link comes about",
+                "Put both the old and the new one into that file on all nodes, and restart none until then.",
+            )
+
+
+def _clocks(facts: _Facts) -> Iterator[Finding]:
+    times = {
+        name: seen.report.at + seen.age_s + facts.conditions[name].clock_set_s
+        for name, seen in facts.heard.items()
+        if name in facts.conditions
+    }
+    usual = statistics.median_low(times.values()) if times else 0.0
+    for name, time in times.items():
+        if abs(ahead_s := time - usual) > CLOCK_S:
+            other = next(other for other in times if times[other] == usual)
+            yield Finding(
+                "warning",
+                name,
+                f"its clock is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} that of {other}",
+                "Run NTP on all hosts: certificates, tokens and time limits go by their clocks.",
+            )
+
+
+def _versions(facts: _Facts) -> Iterator[Finding]:
+    upgrade = facts.upgrade
+    versions = sorted({seen.report.version or "unknown" for seen in facts.heard.values()})
+    if upgrade.level < upgrade.newest_level and facts.state.nodes:
+        held = ", ".join(one.name for one in upgrade.nodes if one.holds_back)
+        yield Finding(
+            "warning",
+            None,
+            f"the upgrade from level {upgrade.level} to {upgrade.newest_level} is not finished",
+            f"Upgrade or start {held}, then run 'distroml upgrade finish'."
+            if held
+            else "Run 'distroml upgrade finish'.",
+        )
+    elif len(versions) > 1:
+        problem = f"the nodes run different versions: {', '.join(versions)}"
+        yield Finding("warning", None, problem, "'distroml upgrade' shows which runs which.")
+    if older := [name for name in facts.heard if name not in facts.conditions]:
+        problem = f"disks, certificates and clocks of {', '.join(older)} were not checked"
+        yield Finding("warning", None, problem, "Their version does not report them: upgrade it.")
+
+
+def _copies(facts: _Facts) -> Iterator[Finding]:
+    counted = facts.conditions.get(facts.raft.leader or "")
+    if counted is None:
+        yield Finding("note", None, "not checked: only a leader of this version counts them")
+        return
+    if counted.files_lost:
+        yield Finding(
+            "error",
+            None,
+            f"files of checkpoints, code or scripts that are on no running node: {counted.files_lost}",
+            "Start the nodes that are down, with their disks, and wipe none.",
+        )
+    if counted.copies_missing:
+        yield Finding(
+            "warning",
+            None,
+            f"copies that checkpoints, code or files of scripts lack: {counted.copies_missing}",
+            "They are made within minutes if enough nodes have room. Take no node out until then.",
+        )
+
+
+def _backup(facts: _Facts) -> Iterator[Finding]:
+    last, advice = facts.state.last_backup, "Run 'distroml backup FILE', best every day."
+    if not levels.knows(facts.state.level, RecordBackup):
+        yield Finding("note", None, "not checked: the cluster's level does not record backups")
+    elif last is None:
+        yield Finding("warning", None, "no backup was ever made", advice)
+    elif (age_s := facts.now - last.at) > BACKUP_AGE_S:
+        yield Finding("warning", None, f"the last one is {age_s / 86_400:.0f} days old", advice)
+    else:
+        files = "with" if last.with_files else "without"
+        yield Finding("note", None, f"the last one is of {utc(last.at)}, {files} the nodes' files")
+
+
+_CHECKS: Final[dict[str, Callable[[_Facts], Iterator[Finding]]]] = {
+    "voters": _voters,
+    "nodes": _nodes,
+    "links": _links,
+    "disks": _disks,
+    "certificates": _certificates,
+    "clocks": _clocks,
+    "versions": _versions,
+    "copies": _copies,
+    "backup": _backup,
+}
