@@ -86,6 +86,12 @@ class LocalNode:
         with self.log_path.open("ab") as log:
             self._process = _launch(command, log.fileno(), self._environ)
 
+    def drop_flag(self, flag: str) -> None:
+        """Leave a flag with its value out from the next start on."""
+        while flag in self.arguments:
+            at = self.arguments.index(flag)
+            del self.arguments[at : at + 2]
+
     def signal(self, number: int) -> None:
         """Send a signal to the agent alone; its workers notice by themselves."""
         if self._process is not None and self.running:
@@ -161,7 +167,7 @@ class LocalCluster:
         tls: bool = False,
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
-        self.directory = directory
+        self.directory, self._module = directory, module
         token_file, arguments = directory / "admin-token", list(arguments)
         self.token = _admin_token(token_file) if auth else ""
         self.ca_file = _authority(directory / "pki", arguments) if tls else None
@@ -190,6 +196,14 @@ class LocalCluster:
             self.nodes[name] = LocalNode(
                 name, directory, [*flags, *arguments], http, at, module, "https" if tls else "http"
             )
+
+    def add(self, name: str, *, slots: int = 0) -> LocalNode:
+        """A further node, which is not started and has yet to be told whom to join."""
+        peer_address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+        flags = ["--name", name, "--http", http, "--slots", str(slots)]
+        flags += ["--data-dir", str(self.directory / name)]
+        self.nodes[name] = LocalNode(name, self.directory, flags, http, peer_address, self._module)
+        return self.nodes[name]
 
     @property
     def urls(self) -> list[str]:

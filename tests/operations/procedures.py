@@ -15,11 +15,12 @@ The block fails if a command of the page is left over. Write page and heading as
 from __future__ import annotations
 
 import asyncio
+import operator
 import os
 import re
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from distroml.local_cluster import LocalCluster, LocalNode
@@ -84,7 +85,14 @@ class Procedure:
 
     async def run(self, begins: str = "", *, exit_code: int = 0, **environ: str) -> str:
         """Run the next command in a shell; returns all that it has printed."""
+        return await self._shell(self.take(begins), exit_code, environ)
+
+    async def run_until(self, begins: str, holds: Callable[[str], bool]) -> None:
+        """Repeat the next command until what it prints is as awaited."""
         command = self.take(begins)
+        await self.cluster.until(lambda: self._shell(command, 0, {}), holds, command)
+
+    async def _shell(self, command: str, exit_code: int, environ: Mapping[str, str]) -> str:
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         process = await asyncio.create_subprocess_exec(
             *("bash", "-o", "pipefail", "-c", command),
@@ -123,3 +131,15 @@ class Procedure:
         if ready:
             await self.cluster.wait_ready(name)
         return node
+
+
+async def ended(cluster: LocalCluster, node: LocalNode) -> int | None:
+    """The exit code of a node, once it has ended by itself."""
+    running = lambda: asyncio.sleep(0, node.running)  # noqa: E731
+    await cluster.until(running, operator.not_, f"node {node.name} to end")
+    return node.exit_code
+
+
+async def voters(cluster: LocalCluster) -> list[str]:
+    async with cluster.client() as client:
+        return sorted((await client.leader())["voters"])
