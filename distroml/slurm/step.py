@@ -100,8 +100,9 @@ async def running(
     choices.append([f"--gpus={gpus.total}"])
     for options in choices:
         async with _started(state, hosts, options, say) as step:
-            got = sum(offer.gpus for offer in step.offers)
-            if got < gpus.total and options is not choices[-1]:
+            # Nodes without slots need no GPUs, and an old Slurm names none to its tasks.
+            got = sum(offer.gpus for offer in step.offers if offer.slots)
+            if 0 < got < gpus.total and options is not choices[-1]:
                 continue
             if "--overlap" not in options:
                 say(

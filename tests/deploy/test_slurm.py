@@ -251,6 +251,11 @@ def test_gpus_that_an_overlapping_step_loses_are_got_without_overlap(site):
     assert said.endswith("need --overlap.\n[(4, 1)]\n")
 
 
+def test_nodes_without_slots_never_give_up_overlap(site):
+    said = offers(site, "--nodes=2 --ntasks=5 --gpus-per-task=1 -c2", DISTROML_SLOTS="0")
+    assert "need --overlap" not in said
+
+
 def test_workers_see_the_gpus_of_all_tasks_and_few_processors_are_warned_of(site):
     show = "sh -c 'echo sees $CUDA_VISIBLE_DEVICES and $SLURM_CPUS_PER_TASK'"
     job = site.sbatch("--ntasks-per-node=4 --gpus-per-task=1 -c1", f"gpus --no-code -- {show}")
