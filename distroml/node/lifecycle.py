@@ -89,6 +89,7 @@ class Node(Composition):
         with directory_errors(self.config):
             await self.raft.start()
         stack.push_async_callback(self.raft.stop)
+        stack.enter_context(self.self_check.running())
         self.copies.start()
         stack.push_async_callback(self.copies.stop)
         self.blobs.start()
