@@ -40,7 +40,7 @@ async def listening(
         except OSError as error:
             why = os.strerror(error.errno or 0)
             raise ConfigError(f"Port {port} cannot be used: {why}. Give --port another.") from None
-        # By name: Entra ID's portal registers no address, and ignores the port only for this host.
+        # By name: Entra ID's portal does not register an address without TLS.
         yield f"http://localhost:{runner.addresses[0][1]}", answer
     finally:
         await runner.cleanup()
