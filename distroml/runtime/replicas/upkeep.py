@@ -83,8 +83,23 @@ class Rounds(ABC, Generic[_Item]):
 
     @property
     def lacking(self) -> int:
-        """Copies that are lacking, as this leader saw last; 0 elsewhere."""
-        return sum(look.lacking for look in self._looks.values())
+        """Copies that are lacking, as this leader saw last; 0 elsewhere.
+
+        What it has not looked at since a drain began counts as one: operators stop the node once this is 0.
+        """
+        state = self._state()
+        draining = {
+            name for name, node in state.nodes.items() if node.status is NodeStatus.DRAINING
+        }
+        listed = self._items(state) if draining and self._leads() else ()
+        unseen = sum(
+            (look := self._looks.get(item)) is None
+            or any(
+                look.nodes[one].status is NodeStatus.ALIVE for one in draining & look.nodes.keys()
+            )
+            for item in listed
+        )
+        return unseen + sum(look.lacking for look in self._looks.values())
 
     @property
     def lost(self) -> int:

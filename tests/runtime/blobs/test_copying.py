@@ -160,6 +160,7 @@ async def test_what_a_draining_node_has_is_copied(tmp_path: Path) -> None:
     async with BlobWorld(tmp_path) as world:
         world.commit_folder(world.write("bc", FILES))
         world.set_status("b", NodeStatus.DRAINING)
+        assert world.blobs["a"].upkeep.lacking, "it would seem safe to stop the node"
         await world.blobs["a"].upkeep.round()
         assert world.having(*ALL) == "abc"
 
