@@ -28,6 +28,8 @@ class Inventory(Struct, frozen=True, gc=False, kw_only=True):
     packages: dict[str, bool] = {}
     """Whether it has each of ``EXTRAS`` and ``UV``, as far as it has looked."""
     gpus: int | None = None
+    projects: tuple[str, ...] | None = None
+    """Those that it has a Unix user for, if it keeps projects apart."""
 
     def lacks_secret(self, project: str, name: str) -> bool:
         if self.secrets is None:

@@ -115,12 +115,17 @@ async def test_a_job_gets_the_secrets_that_it_names_and_nothing_shows_them(
 
 
 @of_both_kinds
-async def test_a_missing_secret_is_named_with_its_node(
+async def test_a_job_waits_for_a_missing_secret_and_names_it_with_its_node(
     cluster: LocalCluster, tmp_path: Path, kind: dict[str, str]
 ) -> None:
-    job = await ended(cluster, await submit(cluster, tmp_path, "", **kind, secrets=["ABSENT"]))
-    assert (job["status"], job["generation"]) == ("FAILED", 1)
-    assert "node 'a' has no secret ABSENT" in job["reason"]
+    job_id = await submit(cluster, tmp_path, "", **kind, secrets=["ABSENT"])
+    async with cluster.client() as client:
+        await cluster.until(
+            lambda: client.job(job_id),
+            lambda job: "no secret ABSENT for project 'default' on a" in job["reason"],
+            what="the job to name the secret",
+        )
+        assert (await client.cancel(job_id))["status"] == "CANCELLED"
 
 
 async def test_a_replaced_rank_of_an_adapter_runs_what_was_submitted(

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from distroml.model import GONE, Job, JobStatus
 from distroml.model.inventory import EXTRAS, Inventory
 from distroml.node_labels import NAME_LABEL, terms_of
+from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.coordinator.needs import Needs, needs_of
 from distroml.runtime.coordinator.shortfall import MAX_NAMED, named
 
@@ -101,9 +102,12 @@ def _mismatch(selector: str, view: NodeView) -> list[str]:
 
 def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
     """Each thing that a node lacks, with a place for the names of nodes."""
+    if has.projects is not None and needs.project not in has.projects:
+        yield f"no user for project '{needs.project}' on {{}} (add one to --project-users)"
     for name in needs.secrets:
         if has.lacks_secret(needs.project, name):
-            yield f"no secret {name} for project '{needs.project}' on {{}} (put it into their --secrets-dir)"
+            folder = "" if needs.project == DEFAULT_PROJECT else f"projects/{needs.project} of "
+            yield f"no secret {name} for project '{needs.project}' on {{}} (put it into {folder}--secrets-dir)"
     for name in sorted(needs.packages):
         if has.packages.get(name) is False:
             wanted = f"'distroml[{EXTRAS[name]}]'" if name in EXTRAS else name

@@ -30,19 +30,26 @@ def avoided_by(job: Job) -> tuple[str, ...]:
 def should_leave(job: Job) -> bool:
     """Whether a recovering job had better give up its processes on the host of its last failure.
 
-    After progress it stays at first: standby processes and files are there, and the host has worked.
+    After progress it stays at first: standby processes and files are there, and the host has worked. So it does
+    after a restart that ends with a new error: only the worker that saw it can go back to an older save, or start over.
     """
     faults = host_faults(job.incidents)[-MAX_IN_PLACE:]
-    if not faults or faults[-1][1] is not job.incidents[-1]:
+    if not faults or (last := faults[-1][1]) is not job.incidents[-1]:
         return False
+    resumed_nothing = last.generation == 1 and job.spec.continues is None
+    recurs = len(job.incidents) > 1 and are_the_same(job.incidents[-2].cause, last.cause)
     made_no_progress = job.backoff_s > 0
-    return made_no_progress or [name for name, _ in faults] == [faults[-1][0]] * MAX_IN_PLACE
+    if made_no_progress and (resumed_nothing or recurs):
+        return True
+    return [name for name, _ in faults] == [faults[-1][0]] * MAX_IN_PLACE
 
 
 def is_last_chance(job: Job, cause: Cause, strikes: int) -> bool:
-    """Whether it has failed on one host again, and has one restart left."""
-    is_last = strikes > 0 and strikes + 1 == job.spec.max_restarts
-    return is_last and bool(job.incidents) and job.incidents[-1].cause.node == cause.node
+    """Whether it has failed in the same way on one host again, and has one restart left."""
+    if not job.incidents or strikes == 0 or strikes + 1 != job.spec.max_restarts:
+        return False
+    before = job.incidents[-1].cause
+    return before.node == cause.node and are_the_same(before, cause)
 
 
 def to_rule_out(turn: Turn, job: Job, cause: Cause) -> tuple[str, ...]:

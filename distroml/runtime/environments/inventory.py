@@ -11,6 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from distroml.consensus.state import ClusterState
 from distroml.consensus.usage import VISIBLE_GPUS
 from distroml.model import WAITING
@@ -34,11 +36,12 @@ class Stocktaker:
         labels: dict[str, str],
         secrets_dir: Path,
         state: Callable[[], ClusterState],
+        *,
+        projects: tuple[str, ...] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._labels, self._secrets_dir = labels, secrets_dir
-        self._state, self._monotonic = state, monotonic
-        self._inventory = Inventory()
+        self._secrets_dir, self._state, self._monotonic = secrets_dir, state, monotonic
+        self._inventory = Inventory(labels=labels, projects=projects)
         self._next_s = -math.inf
         self._idle_at: int | None = None
         """The log index of the last look, if no job waited then."""
@@ -48,8 +51,8 @@ class Stocktaker:
         if state.index != self._idle_at and (now_s := self._monotonic()) >= self._next_s:
             waits = not WAITING.isdisjoint([job.status for job in state.jobs.values()])
             self._next_s, self._idle_at = now_s + LOOK_S, None if waits else state.index
-            self._inventory = Inventory(
-                labels=self._labels,
+            self._inventory = replace(
+                self._inventory,
                 secrets=self._secrets(),
                 packages={name: _is_installed(name) for name in EXTRAS} | {UV: bool(find_uv())},
                 gpus=count_gpus(),
@@ -71,7 +74,9 @@ def count_gpus(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) 
     if devices := list(root.glob("dev/nvidia[0-9]*")):
         return len(devices)
     # On a host, the first program that uses a GPU has nvidia-modprobe make those files.
-    if shutil.which("nvidia-modprobe") or any(os.path.exists(root / one) for one in _OTHER_DRIVERS):
+    if shutil.which("nvidia-modprobe", path=environ.get("PATH")) or any(
+        os.path.exists(root / one) for one in _OTHER_DRIVERS
+    ):
         return None
     return 0
 

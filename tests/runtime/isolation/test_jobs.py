@@ -161,15 +161,15 @@ async def test_a_job_has_nothing_of_the_node_or_of_another_project(cluster, star
 @pytest.mark.parametrize(
     ("spec", "told"),
     [
-        ({"project": "default", "resources": {"spares": 1}}, "has no user for project 'default'"),
-        ({"secrets": ["OTHER"]}, "has no secret OTHER for project 'vision'"),
+        ({"project": "default"}, "no user for project 'default' on a, b"),
+        ({"secrets": ["OTHER"]}, "no secret OTHER for project 'vision' on a, b"),
     ],
 )
-async def test_what_the_node_lacks_fails_a_job_at_once(start, spec, told):
+async def test_a_job_waits_for_what_the_nodes_lack(cluster, start, spec, told):
     job = await start("print('ran')", **ADAPTER, **spec)
-    assert told in (await job.ended("FAILED"))["reason"]
-    assert len(await job.incidents()) == 1
-    assert not await job.lines("ran")
+    await cluster.until(lambda: job.client.job(job.id), lambda now: told in now["reason"], told)
+    await job.client.cancel(job.id)
+    assert not await job.incidents()
 
 
 async def test_an_adapter_recovers_to_the_same_bits(cluster, start):

@@ -1,0 +1,31 @@
+"""What the list of nodes tells each project of secrets and of hosts that are set aside."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distroml.accounts import Role
+from distroml.model.inventory import Inventory
+from distroml.model.standing import FailedJob, Standing
+from distroml.reports import NodeReport
+from tests.http.callers import add_project, headers_of
+from tests.http.node import Api, Observed
+
+
+async def test_a_project_learns_nothing_of_the_others(api: Api) -> None:
+    for project in ("vision", "speech"):
+        add_project(api.node, project)
+    vision = headers_of(api.node, vision=Role.READ)
+    speech = headers_of(api.node, speech=Role.READ)
+    has = Inventory(labels={"gpu": "a100"}, secrets={"vision": ("KEY",)})
+    report = NodeReport(node="a", incarnation=1, sequence=1, at=0.0, slots=4, inventory=has)
+    api.node.reports["a"] = Observed(report)
+    nodes, failed = api.node.state().nodes, (FailedJob(0.0, "job-vision", "vision"),)
+    for whom in ("vision", "*"):
+        nodes["a"] = replace(nodes["a"], standing=Standing(failed_jobs=failed, aside_for=(whom,)))
+        (own,) = (await api.get("/api/cluster/nodes", headers=vision)).json["nodes"]
+        assert (own["secrets"], own["set_aside"]["jobs"]) == ({"vision": ["KEY"]}, ["job-vision"])
+        (other,) = (await api.get("/api/cluster/nodes", headers=speech)).json["nodes"]
+        assert (other["labels"], other["secrets"]) == ({"gpu": "a100"}, {})
+        assert (other["set_aside"] is not None) == (whom == "*")
+        assert "vision" not in str(other)
