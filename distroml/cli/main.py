@@ -33,7 +33,7 @@ _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
   1    a job that was followed is FAILED, CANCELLED or STOPPED,
-       or the work on a dataset has failed
+       the work on a dataset has failed, or doctor has found an error
   2    wrong usage, or an invalid job specification
   3    no such job, project or the like
   4    the job's state does not allow it
@@ -113,6 +113,7 @@ _GROUPS = {
         "hosts:down": "Stop the nodes that 'up' has started.",
         "cluster:cluster": "Show the leader, the nodes and how much is in use.",
         "cluster:nodes": "List the nodes and what each offers.",
+        "doctor:doctor": "Check the cluster, and say what to do.",
         "cluster:leader": "Show the leader, or hand leadership to another node.",
         "cluster:drain": "Move a node's workers elsewhere after a whole step.",
         "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",

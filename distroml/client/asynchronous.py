@@ -20,6 +20,7 @@ from distroml.client.calls.base import job_path
 from distroml.client.calls.checkpoints import CheckpointCalls
 from distroml.client.calls.cluster import ClusterCalls
 from distroml.client.calls.datasets import DatasetCalls
+from distroml.client.calls.doctor import DoctorCalls
 from distroml.client.calls.experiments import ExperimentCalls
 from distroml.client.calls.inspection import InspectionCalls
 from distroml.client.calls.jobs import JobCalls
@@ -41,6 +42,7 @@ class AsyncClient(
     CheckpointCalls,
     ClusterCalls,
     DatasetCalls,
+    DoctorCalls,
     ExperimentCalls,
     InspectionCalls,
     JobCalls,

@@ -16,6 +16,7 @@ from distroml.client.calls.backups import BlockingBackupCalls
 from distroml.client.calls.checkpoints import SAVE_TIMEOUT_S, BlockingCheckpointCalls
 from distroml.client.calls.cluster import BlockingClusterCalls
 from distroml.client.calls.datasets import BlockingDatasetCalls
+from distroml.client.calls.doctor import BlockingDoctorCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls
 from distroml.client.calls.inspection import BlockingInspectionCalls
 from distroml.client.calls.jobs import BlockingJobCalls
@@ -40,6 +41,7 @@ class Client(
     BlockingCheckpointCalls,
     BlockingClusterCalls,
     BlockingDatasetCalls,
+    BlockingDoctorCalls,
     BlockingExperimentCalls,
     BlockingInspectionCalls,
     BlockingJobCalls,

@@ -135,6 +135,7 @@ finishUpgrade              401      403  403    403   403  200
 getBackup                  401      403  403    403   403  200
 noteBackup                 401      403  403    403   403  204
 
+getCheckup                 401      403  403    403   403  200
 getPrometheus              401      200  200    200   200  200
 getHealth                  200      200  200    200   200  200
 getReady                   200      200  200    200   200  200
