@@ -61,6 +61,7 @@ from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.coordinator.queue_window import only_queues
 from distroml.runtime.coordinator.report_relay import ReportRelay
 from distroml.runtime.coordinator.worker_versions import must_reserve
+from distroml.runtime.environments.inventory import Stocktaker
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
@@ -247,6 +248,12 @@ class Composition:
             copies=self.copies,
             blobs=self.blobs,
         )
+        stocktaker = Stocktaker(
+            config.labels,
+            config.secrets_dir,
+            lambda: self.replica.state,
+            projects=tuple(isolation.sandboxes.settings.users) if isolation.sandboxes else None,
+        )
         self.reporter = Reporter(
             node=config.name,
             incarnation=incarnation,
@@ -263,6 +270,7 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.comparison.newest,
                 reach=self.doors.reach,
+                inventory=stocktaker.inventory,
                 notice_s=self.notices.left_s,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
