@@ -29,5 +29,5 @@ class Leftover(Struct, frozen=True, gc=False, kw_only=True):
     size_bytes: int
     forgotten_at: float
     directories: tuple[str, ...]
-    """All of a job that ran here. Of an imported one its checkpoints: what lies beside them may be another cluster's."""
+    """All of a job that ran here. Of an imported or restored one what was listed: the rest may be another cluster's."""
     deletion: Deletion | None = None

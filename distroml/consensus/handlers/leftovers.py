@@ -41,11 +41,13 @@ def with_leftovers_of(state: ClusterState, jobs: Iterable[Job], at: float) -> Cl
 def _leftover(state: ClusterState, job: Job, at: float) -> Leftover | None:
     store = job.spec.checkpointing.store
     kept = [one for one in job.checkpoints if one.store == store]
+    listed = [one.directory for one in kept]
     size_bytes = sum(one.size_bytes for one in kept)
     if (
         job.folder is not None and store != LOCAL
     ):  # on the nodes' own disks, blobs go with their job
         size_bytes += job.folder.size_bytes
+        listed.append(f"{job.job_id}/{job.run_id}/files")
     if not size_bytes and not job.removed:
         return None
     return Leftover(
@@ -54,7 +56,7 @@ def _leftover(state: ClusterState, job: Job, at: float) -> Leftover | None:
         store=store,
         size_bytes=size_bytes,
         forgotten_at=at,
-        directories=tuple(one.directory for one in kept) if job.imported else (job.job_id,),
+        directories=tuple(listed) if job.imported or job.restored else (job.job_id,),
         # Checkpoints that were removed by request no longer count, and may not have been deleted yet.
         deletion=deletion_of(state, store, job.removed) if job.removed else None,
     )

@@ -18,7 +18,7 @@ from distroml.consensus.usage import (
     usage_of,
     workers_allowed,
 )
-from distroml.model import ADMITTED, Job
+from distroml.model import ADMITTED, Job, Member
 from distroml.projects import Project, Quota
 from distroml.runtime.coordinator.placement import Request
 
@@ -36,6 +36,12 @@ class Tenant(Struct, frozen=True, kw_only=True):
     """It stores all that it may."""
     releasing: bool = False
     """One of its jobs is about to free its slots."""
+    claim: str = ""
+    """See ``ClusterState.claims``."""
+    claim_place: int = 0
+    """How many claims are older."""
+    gangs: tuple[tuple[Member, ...], ...] = ()
+    """Where its ranks are."""
 
     @property
     def quota(self) -> Quota:
@@ -43,7 +49,7 @@ class Tenant(Struct, frozen=True, kw_only=True):
 
     @property
     def load(self) -> float:
-        """Slots per weight: the project with the lowest is served next."""
+        """Slots per weight: the project with the lowest is served first."""
         return self.used.slots / self.project.weight
 
     def using(self, more: Usage) -> Tenant:
@@ -66,6 +72,7 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
     admitted: defaultdict[str, list[Job]] = defaultdict(list)
     for job in active:
         admitted[job.project] += [job] if job.status in ADMITTED else []
+    places = {name: place for place, name in enumerate(state.claims)}
     return {
         name: Tenant(
             project=state.project(name) or Project(name=name),
@@ -74,6 +81,9 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
             debt=state.start_debts.get(name, 0.0),
             full=name in full,
             releasing=any(job.is_to_release for job in jobs),
+            claim=state.claims.get(name, ""),
+            claim_place=places.get(name, 0),
+            gangs=tuple([job.generation.members for job in jobs if job.generation]),
         )
         for name, jobs in admitted.items()
     }

@@ -18,11 +18,12 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.commands.pausing import PreemptRun
+from distroml import levels
+from distroml.commands.pausing import ClaimSlots, PreemptRun
 from distroml.consensus.usage import Usage, exceeded, usage_of
 from distroml.model import ADMITTED, ASSIGNED, Job, Preemption
 from distroml.projects import Project
-from distroml.runtime.coordinator.company import companies
+from distroml.runtime.coordinator.capacity import Capacities, Capacity
 from distroml.runtime.coordinator.decisions import Decision, Turn
 from distroml.runtime.coordinator.facts import admitted_s
 from distroml.runtime.coordinator.placement import Request
@@ -65,16 +66,27 @@ class _Gap(Struct, frozen=True, kw_only=True):
         return usage_of(job) if job.project == self.project.name else Usage()
 
 
+def claim(turn: Turn) -> dict[str, list[Decision]]:
+    """The decision about each waiting job that is to keep its turn."""
+    if not turn.schedule.claiming or not levels.knows(turn.level, ClaimSlots):
+        return {}
+    reason = "others wait for it or have passed it, so it keeps its turn until it starts"
+    return {
+        job_id: [Decision(action=ClaimSlots(job_id=job_id), reason=reason)]
+        for job_id in turn.schedule.claiming
+    }
+
+
 def preempt(turn: Turn) -> dict[str, list[Decision]]:
     """The decision about each victim, for the first waiting job that victims would let start."""
     plan = turn.schedule
     if not plan.heads or not any(one.project.preemption.enabled for one in plan.tenants.values()):
         return {}
-    pools = list(_pools(turn))
+    capacities, taken = Capacities(turn.survey.hosts), _taken(turn)
     leaving = {job.job_id: job for job in turn.active if _is_leaving(job)}
     for head, candidates, excess in _attempts(turn, leaving):
         request = head.request
-        usable = _single_nodes(turn, request.least) if request.one_node else pools
+        usable = _pools(turn, request, capacities.of(request), taken)
         choices = (
             _victims(gap, candidates, excess) for gap in _gaps(plan, head, usable, leaving.values())
         )
@@ -159,35 +171,32 @@ def _gaps(
 
 
 def _taken(turn: Turn) -> Counter[str]:
-    """Slots that stay occupied, by node. Processes that have yet to exit are no reason for another victim."""
+    """Slots that stay occupied, or that jobs start or grow into now, by node. Processes that have yet to exit are no reason for another victim."""
     gangs = [one.members for one in turn.schedule.placements.values()]
     gangs += (
-        job.generation.members
+        turn.changes.get(job.job_id, job.generation).members
         for job in turn.active
         if job.generation and job.status in ASSIGNED and not _is_leaving(job)
     )
     return Counter(member.node for members in gangs for member in members)
 
 
-def _pools(turn: Turn) -> Iterator[tuple[Set[str], int]]:
-    """The sets of nodes on which one gang can run, each with the slots that are free or soon will be."""
-    groups, taken = companies(turn.survey.hosts), _taken(turn)
-    for alike in by_version(host for host in turn.survey.hosts if not host.closed).values():
-        for group in groups:
-            free = {
-                one.node: max(0, one.slots - taken[one.node]) for one in alike if one.node in group
-            }
-            yield free.keys(), sum(free.values())
-
-
-def _single_nodes(turn: Turn, least: int) -> list[tuple[Set[str], int]]:
-    """Like ``_pools``, for a job that needs ``least`` slots on one node."""
-    taken = _taken(turn)
-    return [
-        ({host.node}, max(0, host.slots - taken[host.node]))
-        for host in turn.survey.hosts
-        if not host.closed and host.slots >= least
-    ]
+def _pools(
+    turn: Turn, request: Request, capacity: Capacity, taken: Counter[str]
+) -> Iterator[tuple[Set[str], int]]:
+    """The sets of nodes on which the job can run, each with the slots that are free or soon will be."""
+    hosts = [host for host in turn.survey.hosts if host.node in capacity.nodes and not host.closed]
+    pools = [[host] for host in hosts]
+    if not request.one_node:
+        versions = by_version(hosts).values()
+        pools = [
+            [host for host in alike if host.node in group]
+            for alike in versions
+            for group in capacity.groups
+        ]
+    for pool in pools:
+        free = {one.node: max(0, one.slots - taken[one.node]) for one in pool}
+        yield free.keys(), sum(free.values())
 
 
 def _victims(

@@ -9,19 +9,22 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Hashable
 
 from msgspec.structs import replace
 
 from distroml.commands import Entry, SubmitJob
 from distroml.consensus.state import ClusterState
-from distroml.consensus.usage import exceeded, least_of, takes_gpus
+from distroml.consensus.usage import exceeded, least_of
 from distroml.model import TERMINAL, Event, Job, JobStatus
-from distroml.projects import Quota
+from distroml.runtime.coordinator.needs import needs_of
 
 WINDOW = 512
 """QUEUED jobs that are looked at; far more than can start in one turn."""
 LEAST_PER_PROJECT = 4
 """The projects that have such jobs share the window, and each gets this much of it at least."""
+LEAST_PER_KIND = 4
+"""So many of each size and needs are looked at beyond the window, until it is twice as long: no node may take those in it."""
 _AT_REST = TERMINAL | {JobStatus.PAUSED}
 
 
@@ -41,11 +44,11 @@ def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
     The scheduler skips jobs that are larger than the whole cluster or their quota, so they are counted
     separately: however many are at the head of the queue, they hide no other job.
     """
-    return _cut_queue(state, _Lines(state), window)[0]
+    return _cut_queue(state, _Kinds(), window)[0]
 
 
 def contenders(state: ClusterState) -> ClusterState:
-    """``state`` without the new jobs that stand behind more jobs of their project and size than the cluster has slots.
+    """``state`` without the new jobs that stand behind more jobs of their project and kind than the cluster has slots.
 
     Whatever holds up one of those holds them up too, and not all of those can start. So no decision depends on them.
     """
@@ -58,8 +61,7 @@ def contenders(state: ClusterState) -> ClusterState:
     ahead: Counter[object] = Counter()
     behind = set()
     for job in sorted(new, key=_queue_order):
-        spec = job.spec
-        alike = (spec.project, spec.resources, takes_gpus(spec))
+        alike = _kind_of(job)
         ahead[alike] += 1
         if ahead[alike] > slots + 1:
             behind.add(job.job_id)
@@ -83,8 +85,8 @@ class PresentPart:
         self._state: ClusterState | None = None
         self._jobs: dict[str, Job] = {}
         self._contenders: dict[str, Job] | None = None
-        self._lines = _Lines(ClusterState())
-        self._ends: dict[_Line, _Order] = {}
+        self._kinds = _Kinds()
+        self._ends: dict[int, _Order] = {}
         self._applied_from, self._applied_below = 0, math.inf
         """The values of ``applied_by_all`` that give the same jobs."""
 
@@ -107,7 +109,7 @@ class PresentPart:
         holds = self._state is not None and only_queues(entry, events)
         if holds and events:
             job = state.jobs[events[0].job_id or ""]
-            end = self._ends.get(self._lines.of(job))
+            end = self._ends.get(self._kinds.of(job))
             holds = end is not None and _queue_order(job) > end and not _concerns_others(job)
         self._state = state if holds else None
 
@@ -117,8 +119,9 @@ class PresentPart:
 
     def _find(self, state: ClusterState, applied_by_all: int) -> None:
         present = _without_jobs_at_rest(state, applied_by_all)
-        self._state, self._lines = state, _Lines(state)
-        part, self._ends = _cut_queue(present, self._lines, self._window)
+        self._state = state
+        self._kinds.prune(state)
+        part, self._ends = _cut_queue(present, self._kinds, self._window)
         self._jobs, self._contenders = part.jobs, None
         self.queued = [job.status for job in part.jobs.values()].count(JobStatus.QUEUED)
         resting = (job.change_index for job in part.jobs.values() if job.status in _AT_REST)
@@ -128,27 +131,40 @@ class PresentPart:
         )
 
 
-class _Lines:
-    """Tells in which line a QUEUED job stands."""
+def _line_of(job: Job, state: ClusterState, slots: list[int]) -> _Line:
+    """In which line a QUEUED job stands, on nodes with these slots."""
+    resources, project = job.spec.resources, state.project(job.project)
+    most = max(slots, default=0) if resources.one_node else sum(slots)
+    over = project is not None and exceeded(project.quota, least_of(job.spec))
+    return job.project, resources.fewest <= most and not over
 
-    def __init__(self, state: ClusterState) -> None:
-        self._slots = sum(node.slots for node in state.nodes.values())
-        self._largest = max((node.slots for node in state.nodes.values()), default=0)
-        self._quotas = {
-            name: one.quota for name, one in state.projects.items() if one.quota != Quota()
-        }
-        self._by_size: dict[tuple[str, int, bool, bool], _Line] = {}
-        """Thousands of jobs have few sizes."""
 
-    def of(self, job: Job) -> _Line:
-        project, fewest = job.spec.project, job.spec.resources.fewest
-        one_node = job.spec.resources.one_node
-        size = (project, fewest, one_node, project in self._quotas and takes_gpus(job.spec))
-        if size not in self._by_size:
-            over = exceeded(self._quotas.get(project, Quota()), least_of(job.spec))
-            most = self._largest if one_node else self._slots
-            self._by_size[size] = (project, fewest <= most and not over)
-        return self._by_size[size]
+class _Kinds:
+    """Numbers the kinds of jobs. Finding those of thousands takes too long for each turn, and they never change."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[Hashable, int] = {}
+        self._by_job: dict[int, int] = {}
+
+    def of(self, job: Job) -> int:
+        if job.submit_index not in self._by_job:
+            number = self._numbers.setdefault(_kind_of(job), len(self._numbers) + 1)
+            self._by_job[job.submit_index] = number
+        return self._by_job[job.submit_index]
+
+    def of_all(self, jobs: list[Job]) -> list[int]:
+        known = self._by_job
+        return [known.get(job.submit_index) or self.of(job) for job in jobs]
+
+    def prune(self, state: ClusterState) -> None:
+        """Begin anew if most of the jobs are gone."""
+        if len(self._by_job) > 2 * len(state.jobs):
+            self._numbers, self._by_job = {}, {}
+
+
+def _kind_of(job: Job) -> Hashable:
+    """Equal for jobs of a project of which the later one cannot start while the earlier one waits."""
+    return job.spec.resources, needs_of(job)
 
 
 def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterState:
@@ -162,27 +178,44 @@ def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterSt
 
 
 def _cut_queue(
-    state: ClusterState, lines: _Lines, window: int
-) -> tuple[ClusterState, dict[_Line, _Order]]:
-    """``queue_window``, and the last place in it of each line that fills its share."""
+    state: ClusterState, kinds: _Kinds, window: int
+) -> tuple[ClusterState, dict[int, _Order]]:
+    """``queue_window``, and for the kinds that have their share of it, the place after which none gets in."""
     queued = [
         job for job in state.jobs.values() if job.status is JobStatus.QUEUED and not job.awaits
     ]
     if len(queued) <= window:
         return state, {}
     queued.sort(key=_queue_order)
-    by_line: defaultdict[_Line, list[Job]] = defaultdict(list)
-    for job in queued:
-        by_line[lines.of(job)].append(job)
+    numbers, slots = kinds.of_all(queued), [node.slots for node in state.nodes.values()]
+    one_of_each = dict(zip(numbers, queued, strict=True))
+    lines = {kind: _line_of(job, state, slots) for kind, job in one_of_each.items()}
+    by_line: defaultdict[_Line, list[tuple[int, Job]]] = defaultdict(list)
+    for one in zip(numbers, queued, strict=True):
+        by_line[lines[one[0]]].append(one)
     each = max(window // len({project for project, _ in by_line}), min(window, LEAST_PER_PROJECT))
-    behind = {
-        job.job_id for line in by_line.values() for job in line[each:] if not _concerns_others(job)
-    }
-    ends = {
-        name: _queue_order(line[each - 1]) for name, line in by_line.items() if len(line) >= each
-    }
-    jobs = {key: job for key, job in state.jobs.items() if key not in behind}
+    least = min(window, LEAST_PER_KIND)
+    behind: list[Job] = []
+    ends: dict[int, _Order] = {}
+    for line in (one for one in by_line.values() if len(one) >= each):
+        seen = Counter(kind for kind, _ in line[:each])
+        last, room = line[each - 1][1], each
+        for kind, job in line[each:]:
+            if room and seen[kind] < least:
+                seen[kind] += 1
+                last, room = job, room - 1
+            else:
+                behind.append(job)
+        ends |= {kind: _queue_order(last) for kind, count in seen.items() if count >= least}
+    hidden = _of_no_concern(behind)
+    jobs = {key: job for key, job in state.jobs.items() if key not in hidden}
     return replace(state, jobs=jobs), ends
+
+
+def _of_no_concern(jobs: list[Job]) -> set[str]:
+    """The ids of those that no other job depends on. Of a sweep that begins with one checkpoint, one job keeps it."""
+    keeping = {job.initial.directory: job.job_id for job in reversed(jobs) if job.initial}
+    return {job.job_id for job in jobs if job.preempted is None} - {*keeping.values()}
 
 
 def _concerns_others(job: Job) -> bool:

@@ -2,18 +2,21 @@
 
 Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node that
 may get work. A line goes by priority, then those recovering from a failure, then by submission. The next job
-is always the first of the project with the fewest slots per weight.
+is always the first of the project with the fewest slots per weight, on the nodes that this job can use.
 
-The first job that finds too few slots blocks all lines: nothing may take the slots it waits for, else a large
-job would starve. One that waits for jobs of its own project to end, as under a quota, blocks only its own line.
-One that is larger than the cluster or its quota, or with ``one_node`` than every node, is skipped, since waiting for
-it would be for nothing.
+The first job that finds too few slots blocks all lines on those nodes: nothing may take the slots it waits for, else a
+large job would starve. While the others drain they come to have fewer slots, which would give them the turn; so a job
+for which slots were kept free gets a claim (``ClusterState.claims``), and keeps its turn until it starts.
+
+One that waits for jobs of its own project to end, as under a quota, blocks only its own line. One that is larger than
+its ``Capacity`` or its quota is skipped, since waiting for it would be for nothing.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict, deque
+import math
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
 from typing import Final
@@ -23,7 +26,8 @@ from msgspec.structs import replace
 
 from distroml.consensus.usage import Usage, exceeded
 from distroml.projects import Project
-from distroml.runtime.coordinator.company import companies, distance, in_company, largest
+from distroml.runtime.coordinator.capacity import Capacities
+from distroml.runtime.coordinator.company import distance, in_company
 from distroml.runtime.coordinator.fair_share import Tenant, fair_shares
 from distroml.runtime.coordinator.placement import (
     Host,
@@ -45,6 +49,7 @@ from distroml.runtime.coordinator.worker_versions import of_version, shortage
 
 FOREIGN: Final = "a job of another project"
 """All that a project is ever told of the others."""
+_TurnOrder = tuple[bool, bool, float, float, float, int, str]
 
 
 class Head(Struct, frozen=True, kw_only=True):
@@ -63,8 +68,10 @@ class Schedule(Struct, frozen=True, kw_only=True):
     waiting: dict[str, str]
     left: dict[str, Host] = {}
     """What is free after that, for running jobs to grow into."""
-    blocked: bool = False
-    """True if a job is waiting for slots, in which case running jobs may not grow into them."""
+    blocked: frozenset[str] = frozenset()
+    """The nodes on which a job is waiting for slots; running jobs may not grow into them."""
+    claiming: tuple[str, ...] = ()
+    """Jobs that have earned a claim in this pass."""
     heads: dict[str, Head] = {}
     """By project, in queue order."""
     tenants: dict[str, Tenant] = {}
@@ -72,10 +79,11 @@ class Schedule(Struct, frozen=True, kw_only=True):
     shares: dict[str, Fraction] = {}
 
     def may_grow(self, project: str) -> bool:
-        """Whether no waiting job needs what the project's running ones would grow into."""
+        """Whether there are nodes beside those ``blocked``, and no waiting job of the project needs what its others would take."""
         tenant = self.tenants[project]
         none_may_start = exceeded(tenant.quota, Usage(running_jobs=1), tenant.used)
-        return not self.blocked and (project not in self.heads or bool(none_may_start))
+        is_open = len(self.blocked) < len(self.left)
+        return is_open and (project not in self.heads or bool(none_may_start))
 
 
 def schedule(
@@ -102,30 +110,26 @@ def schedule(
         lines[request.project].append(request)
     known = {name: Tenant(project=Project(name=name)) for name in lines} | dict(tenants or {})
     serving = _Pass(hosts, known, lines, returning_slots, unfit)
-    turns = sorted(_turn_order(known[name], line[0]) for name, line in lines.items())
-    while turns:
-        project = heapq.heappop(turns)[-1]
-        line = lines[project]
-        serving.serve(line.popleft())
+    turns: list[_TurnOrder] = []
+
+    def line_up(line: deque[Request]) -> None:
+        # Whose turn it is does not go by a job that cannot use it.
+        while line and serving.passes_over(line[0]):
+            serving.serve(line.popleft())
         if line:
-            heapq.heappush(turns, _turn_order(serving.tenants[project], line[0]))
+            heapq.heappush(turns, serving.turn_order(line[0]))
+
+    for line in lines.values():
+        line_up(line)
+    while turns:
+        line = lines[heapq.heappop(turns)[-1]]
+        serving.serve(line.popleft())
+        line_up(line)
     return serving.finish()
 
 
 def _line_order(request: Request) -> tuple[int, bool, int, str]:
     return (-request.priority, not request.recovering, request.submit_index, request.job_id)
-
-
-def _turn_order(tenant: Tenant, first: Request) -> tuple[bool, bool, float, float, int, str]:
-    """A failure costs a project no slots, and those freed for a job go to that job."""
-    return (
-        not first.recovering,
-        not first.nominated,
-        tenant.load,
-        tenant.debt,
-        first.submit_index,
-        first.project,
-    )
 
 
 class _Pass:
@@ -141,31 +145,45 @@ class _Pass:
     ) -> None:
         self.tenants = dict(tenants)
         self._left = {host.node: host for host in hosts}
-        self._groups = companies(self._left.values())
+        self._capacities = Capacities(list(self._left.values()), returning_slots)
         self._slots = sum(one.slots for one in self._left.values())
-        self._total = returning_slots + sum(
-            one.slots for one in self._left.values() if not one.closed
-        )
-        self._most = returning_slots + largest(self._left.values(), self._groups)
-        self._largest_node = max(
-            (one.slots for one in self._left.values() if not one.closed), default=0
-        )
-        self._most_on_one = max(returning_slots, self._largest_node)
-        self._offered = offer(self._left.values())
+        self._offers: dict[frozenset[str], str] = {}
         self._absent = absent(unfit)
-        possible = {
-            name: [one for one in line if not (one.one_node and one.least > self._most_on_one)]
-            for name, line in lines.items()
-        }
-        self._shares = fair_shares(self._total, tenants, possible)
+        possible = {name: [one for one in line if self._fits(one)] for name, line in lines.items()}
+        self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
         self._contested = len(lines) > 1
+        self._unserved = {one.job_id for line in possible.values() for one in line}
         self._starting: list[tuple[Request, Placement]] = []
         self._waiting: dict[str, str] = {}
         self._heads: dict[str, Head] = {}
-        self._blocked = False
+        self._ranks: dict[str, Counter[str]] = {}
+        self._blocked: frozenset[str] = frozenset()
+        self._blocked_lines: defaultdict[str, frozenset[str]] = defaultdict(frozenset)
+        """By project: the nodes that its waiting jobs keep from those behind them."""
+        self._keeping: list[tuple[Request, frozenset[str]]] = []
+        """Jobs that block all lines, with the nodes on which they are the first to and slots are free."""
+        self._claiming: dict[str, None] = {}
+
+    def passes_over(self, request: Request) -> bool:
+        """Whether the job could not start even if it had the cluster to itself."""
+        return not self._fits(request) or bool(self._skipped(request))
+
+    def turn_order(self, first: Request) -> _TurnOrder:
+        """A failure costs a project no slots, and those freed or kept free for a job go to that job."""
+        tenant = self.tenants[first.project]
+        return (
+            not first.recovering,
+            not first.nominated,
+            tenant.claim_place if self._has_claim(first) else math.inf,
+            self._used_beside(first) / tenant.project.weight,
+            tenant.debt,
+            first.submit_index,
+            first.project,
+        )
 
     def serve(self, request: Request) -> None:
         """Place the next job, or note why it waits."""
+        self._unserved.discard(request.job_id)
         reason = (
             self._skipped(request)
             or self._in_line(request)
@@ -188,6 +206,7 @@ class _Pass:
             )
             if request.one_node:
                 alike = {placed.members[0].node: self._left[placed.members[0].node]}
+            alike = {node: host for node, host in alike.items() if node not in request.barred}
             wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
             spares = place_spares(wanted, len(placed.members), alike)
             self._left = without(self._left, spares)
@@ -198,6 +217,7 @@ class _Pass:
             waiting=self._waiting,
             left=self._left,
             blocked=self._blocked,
+            claiming=tuple(self._claiming),
             heads=self._heads,
             tenants=self.tenants,
             shares=self._shares,
@@ -208,7 +228,7 @@ class _Pass:
     def _skipped(self, request: Request) -> str:
         tenant = self.tenants[request.project]
         if tenant.full and not request.recovering:
-            return f"project '{request.project}' stores all that its quota allows; remove jobs or checkpoints, or have the quota raised"
+            return f"project '{request.project}' stores all that its quota allows; remove checkpoints, free those of removed jobs ('distroml checkpoint leftovers'), or have the quota raised"
         if limit := exceeded(tenant.quota, request.usage(request.least)):
             return (
                 f"it needs more than the quota of project '{request.project}', which is {limit} now"
@@ -220,6 +240,16 @@ class _Pass:
         # A job that recovers holds its part of the quota, so the head may be waiting for it to end.
         if head is None or (head.by_quota and request.recovering):
             return ""
+        if request.barred and not self._fits(request):
+            return ""
+        # It may pass on nodes that those ahead of it cannot use, as long as it leaves the head its part of the quota.
+        if (
+            not head.by_quota
+            and self._capacities.of(request).nodes - self._blocked_lines[request.project]
+        ):
+            tenant = self._after_head(request)
+            if not exceeded(tenant.quota, request.usage(request.least), tenant.used):
+                return ""
         return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
 
     def _over_quota(self, request: Request) -> str:
@@ -233,17 +263,23 @@ class _Pass:
         return f"project '{request.project}' has a quota of {limit}, and its other jobs leave too little of that"
 
     def _place(self, request: Request) -> str:
-        placed = (
-            None
-            if self._blocked or request.least > self._slots
-            else place_alike(self._capped(request), self._left.values(), self._groups)
-        )
+        capacity = self._capacities.of(request)
+        nodes = capacity.nodes - self._blocked - self._blocked_lines[request.project]
+        placed = None
+        if nodes and request.least <= self._slots:
+            hosts = [host for host in self._left.values() if host.node in nodes]
+            placed = place_alike(self._capped(request), hosts, capacity.groups)
         if placed is None:
             return self._too_large(request) or self._wait_for_slots(request)
         self._left = without(self._left, placed.members)
-        self._offered = offer(self._left.values())
+        self._offers.clear()
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
+        self._ranks_of(request.project).update(one.node for one in placed.members)
+        head = self._heads.get(request.project)
+        # Each start costs the project a turn, so a head that is passed by its own line would never have one.
+        if head and not head.by_quota and self._contested and not self._used_beside(head.request):
+            self._claim(head.request)
         is_short = len(placed.members) < request.workers
         all_new = len(placed.joining) == len(placed.members)
         moves = request.one_node and bool(request.survivors) and all_new
@@ -253,46 +289,117 @@ class _Pass:
         return held
 
     def _too_large(self, request: Request) -> str:
-        if request.one_node and self._largest_node and request.least > self._most_on_one:
-            advice = no_node_holds(request.least, self._largest_node)
+        if self._fits(request):
+            return ""
+        capacity = self._capacities.of(request)
+        if request.one_node and capacity.largest_node:
+            advice = no_node_holds(request.least, capacity.largest_node)
             return self._short_of_slots(request, self._absent, advice)
-        if request.least > self._total:
-            return self._short_of_slots(request, self._absent or remedy(request.least))
-        if request.least > self._most:
-            return self._short_of_slots(
-                request, self._absent, "more than nodes offer that reach each other"
-            )
-        return ""
+        if request.one_node or request.least > capacity.slots:
+            advice = "" if request.barred_why else remedy(request.least)
+            return self._short_of_slots(request, self._absent or advice)
+        return self._short_of_slots(
+            request, self._absent, "more than nodes offer that reach each other"
+        )
 
     def _wait_for_slots(self, request: Request) -> str:
+        capacity = self._capacities.of(request)
+        for keeper, nodes in self._keeping:
+            if keeper.project != request.project and nodes & capacity.nodes:
+                self._claim(keeper)
+        head = self._heads.get(request.project)
+        if head and not head.by_quota and capacity.nodes & self._blocked_lines[request.project]:
+            self._blocked_lines[request.project] |= capacity.nodes
+            return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
         if self._hold_up(request).behind:
             return self._short_of_slots(request, f"ahead of it: {FOREIGN}")
+        hosts = self._allowed(request)
         if request.one_node:
-            free = sum(max(0, one.free) for one in self._left.values() if not one.closed)
+            free = sum(max(0, one.free) for one in hosts if not one.closed)
             advice = TO_SPREAD if free >= request.least else ""
             return self._short_of_slots(request, self._absent, request.held, advice)
-        versions = shortage(request.least, self._left.values())
-        apart = distance(request.least, self._left.values(), self._groups)
+        versions = shortage(request.least, hosts)
+        apart = distance(request.least, hosts, capacity.groups)
         return self._short_of_slots(request, self._absent, versions, apart, request.held)
 
     def _short_of_slots(self, request: Request, *more: str) -> str:
         needs = need(request.least, request.workers, one_node=request.one_node)
-        return "; ".join(filter(None, (needs, self._offered, *more)))
+        if request.barred not in self._offers:
+            self._offers[request.barred] = offer(self._allowed(request))
+        offered = self._offers[request.barred]
+        return "; ".join(filter(None, (needs, offered, request.barred_why, *more)))
+
+    # What a job that waits does to the others.
 
     def _hold_up(self, request: Request, *, by_quota: bool = False) -> Head:
-        """Block the job's line, and the others too if what they leave free can start it."""
-        tenant = self.tenants[request.project]
-        head = self._heads[request.project] = Head(
-            request=request, by_quota=by_quota, behind=self._blocked
-        )
-        waits_for_own = by_quota or tenant.used.slots + request.least > self._total
+        """Block the job's line on its nodes, and the others too if what they leave free can start it."""
+        tenant, nodes = self.tenants[request.project], self._capacities.of(request).nodes
+        head = Head(request=request, by_quota=by_quota, behind=bool(nodes & self._blocked))
+        if not by_quota:
+            self._blocked_lines[request.project] |= nodes
+        if request.project in self._heads and not request.recovering:
+            return head  # it has passed the head, and holds up other projects once that has started
+        self._heads[request.project] = head
         is_due = request.recovering or (request.nominated and tenant.releasing)
-        self._blocked |= is_due or not waits_for_own
+        if is_due or not (by_quota or self._waits_for_own(request)):
+            first = (self._left[node] for node in nodes - self._blocked)
+            free = frozenset(host.node for host in first if host.free > 0 and not host.closed)
+            self._keeping += [(request, free)] if free else []
+            self._blocked |= nodes
         return head
+
+    def _claim(self, request: Request) -> None:
+        if not request.recovering and not self._has_claim(request):
+            self._claiming[request.job_id] = None
+
+    def _has_claim(self, request: Request) -> bool:
+        """A job of a higher priority may use its project's claim, but only within the fair share."""
+        tenant = self.tenants[request.project]
+        if tenant.claim == request.job_id:
+            return True
+        is_fair = tenant.used.slots + request.least <= self._shares[request.project]
+        return is_fair and tenant.claim in self._unserved
+
+    def _waits_for_own(self, request: Request) -> bool:
+        capacity = self._capacities.of(request)
+        if not request.one_node:
+            return self._used_beside(request) + request.least > capacity.slots
+        own, hosts = self._ranks_of(request.project), (self._left[one] for one in capacity.nodes)
+        return all(one.closed or one.slots - own[one.node] < request.least for one in hosts)
+
+    # What there is for a job.
+
+    def _fits(self, request: Request) -> bool:
+        return request.least <= self._capacities.of(request).most
+
+    def _allowed(self, request: Request) -> list[Host]:
+        return [host for host in self._left.values() if host.node not in request.barred]
+
+    def _used_beside(self, request: Request) -> int:
+        """The slots of its project, without those on nodes that it cannot use."""
+        used, others = self.tenants[request.project].used.slots, self._capacities.of(request).others
+        if not others:
+            return used
+        own = self._ranks_of(request.project)
+        return max(0, used - sum(count for node, count in own.items() if node in others))
+
+    def _ranks_of(self, project: str) -> Counter[str]:
+        """By node, with those of the jobs that start now."""
+        if project not in self._ranks:
+            gangs = self.tenants[project].gangs
+            self._ranks[project] = Counter(one.node for members in gangs for one in members)
+        return self._ranks[project]
+
+    def _after_head(self, request: Request) -> Tenant:
+        """Its project once the job that it passes, if any, has started too."""
+        tenant, head = self.tenants[request.project], self._heads.get(request.project)
+        if head is None or head.by_quota:
+            return tenant
+        return tenant.using(head.request.usage(head.request.least))
 
     def _capped(self, request: Request) -> Request:
         """An elastic job starts within its quota and, while other projects wait, within its fair share."""
-        tenant = self.tenants[request.project]
+        tenant = self._after_head(request)
         most = tenant.ranks_allowed(request)
         if self._contested and not request.recovering:
             most = min(most, int(self._shares[request.project]) - tenant.used.slots)

@@ -17,7 +17,8 @@ from distroml.runtime.coordinator.queue_window import (
     queue_window,
 )
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
-from tests.builders import Log, form, members, node, submit
+from distroml.spec import InitFrom
+from tests.builders import Log, form, imports, members, node, submit
 
 SLOTS = 4
 
@@ -83,6 +84,27 @@ def test_jobs_that_ended_are_seen_until_all_nodes_know_of_it() -> None:
 def test_jobs_that_never_fit_hide_nobody() -> None:
     state = queue_of([(99, 5)] * 10 + [(1, 0)])
     assert "job-10" in queue_window(state, 2).jobs
+
+
+def test_nor_do_jobs_that_only_other_nodes_could_take() -> None:
+    log = Log()
+    log.ok(node("a", slots=2))
+    for number in range(10):
+        log.ok(submit(f"job-{number}", workers=1, node_selector="kind=gpu"))
+    log.ok(submit("plain", workers=1))
+    assert list(queue_window(log.state, 2).jobs) == ["job-0", "job-1", "plain"]
+    assert "plain" in contenders(log.state).jobs
+
+
+def test_of_a_sweep_that_begins_with_one_checkpoint_one_job_keeps_it() -> None:
+    log = Log()
+    log.ok(node("a", slots=2))
+    log.ok(imports("base", 1))
+    log.ok(submit("job-a"))
+    log.ok(submit("job-b"))
+    for number in range(10):
+        log.ok(submit(f"job-{number}", init_from=InitFrom(job="base")))
+    assert list(queue_window(log.state, 2).jobs) == ["base", "job-a", "job-b", "job-0"]
 
 
 _JOB_IDS = st.integers(0, 11).map("job-{}".format)

@@ -16,7 +16,7 @@ from distroml.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.queue_window import queue_window
 from distroml.runtime.coordinator.storage_quota import MAX_AGE_S, StorageMeter
 from distroml.spec import Checkpointing, Distributed, Resources
-from tests.builders import checkpoint, fail, submit
+from tests.builders import checkpoint, fail, node, submit
 from tests.consensus.test_projects import change, create
 from tests.runtime.coordinator.scenes import Scene, names, why_waiting
 
@@ -34,6 +34,11 @@ class Shared(Scene):
         for name, fields in projects.items():
             self.log.ok(create(name, **fields))
 
+    def with_node(self, name: str, slots: int) -> Shared:
+        self.log.ok(node(name, slots=slots), at=self.wall_s)
+        self.hears(name)
+        return self
+
     def queue(self, job_id: str, workers: int = 1, **fields: Any) -> Shared:
         self.submitted(job_id, workers=workers, project=job_id.partition("-")[0], **fields)
         return self
@@ -49,7 +54,9 @@ class Shared(Scene):
     def settle(self) -> dict[str, int]:
         """Take turns until nothing changes any more. Returns the ranks of each running job."""
         for _ in range(MAX_TURNS):
-            self.hears("a", *(fact for job in self.assigned for fact in self._ranks(job)))
+            for name in self.reports:
+                ranks = (fact for job in self.assigned for fact in self._ranks(job, name))
+                self.hears(name, *ranks)
             decisions = self.step(after_s=5.0)
             self.preempted += [
                 one.action for one in decisions if isinstance(one.action, PreemptRun)
@@ -69,7 +76,7 @@ class Shared(Scene):
                 )
         raise AssertionError(f"it goes back and forth: {decisions}")
 
-    def _ranks(self, job: Job) -> list[WorkerFact]:
+    def _ranks(self, job: Job, name: str) -> list[WorkerFact]:
         named = {"job_id": job.job_id, "run_id": job.run_id, "generation": job.generation_number}
         return [
             WorkerFact(
@@ -81,6 +88,7 @@ class Shared(Scene):
                 started_at=0.0,
             )
             for one in job.generation.members
+            if one.node == name
         ]
 
     def victims(self) -> list[str]:
@@ -241,6 +249,13 @@ class TestPreemption:
     def test_nobody_goes_in_vain(self) -> None:
         assert self.filled().queue("vision-urgent", 4, priority=1).victims() == []
 
+    def test_nor_for_slots_that_another_job_grows_into_at_that_moment(self) -> None:
+        scene = Shared(8, vision={"preemption": PREEMPTS, "quota": {"running_jobs": 1}})
+        scene.queue("default-1", 4).queue("vision-1").settle()
+        scene.queue("default-2", resources=Resources(workers=6, min_workers=1)).settle()
+        scene.queue("vision-2", 4, priority=1).settle()
+        _check_at_rest(scene.end("default-1"))
+
     def test_a_project_reclaims_its_share_and_no_more(self) -> None:
         assert self.filled().queue("default-1", 4).victims() == []
         scene = self.filled().queue("default-1", 3).queue("default-2")
@@ -320,7 +335,7 @@ def _check_at_rest(scene: Shared) -> None:
             assert policy.over_share
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100, deadline=None, derandomize=True)
 @given(
     st.fixed_dictionaries(dict.fromkeys(_NAMES, _PROJECT)), st.lists(_JOB, min_size=6, max_size=14)
 )
