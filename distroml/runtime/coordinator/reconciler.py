@@ -75,7 +75,7 @@ from distroml.runtime.coordinator.forming import (
 )
 from distroml.runtime.coordinator.node_survey import survey
 from distroml.runtime.coordinator.pausing import release_at_once, release_when_saved
-from distroml.runtime.coordinator.preemption import preempt
+from distroml.runtime.coordinator.preemption import claim, preempt
 from distroml.runtime.coordinator.resizing import changes
 from distroml.runtime.coordinator.retention import describe_policy, surplus
 from distroml.runtime.coordinator.scheduler import Schedule, schedule
@@ -109,7 +109,7 @@ def reconcile(
         Decision(action=change, reason=f"node {change.name}: {change.reason}")
         for change in turn.survey.changes()
     ]
-    preempting = preempt(turn)
+    preempting = claim(turn) | preempt(turn)
     for job in turn.active:
         found = (
             end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)

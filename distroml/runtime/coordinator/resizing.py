@@ -175,6 +175,8 @@ def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | Non
     missing = job.spec.resources.workers - len(generation.members)
     if missing <= 0 or not turn.schedule.may_grow(job.project):
         return None
+    if turn.schedule.blocked:
+        room = _Room(closed_to(turn.schedule.blocked, room.hosts))
     version = turn.survey.worker_protocol(generation.members)
     free = room.free(generation.members, version)
     free = workers_allowed(tenant.quota, tenant.used, free, gpus=takes_gpus(job.spec))
