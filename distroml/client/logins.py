@@ -14,6 +14,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from distroml.durable import make_directory
 from distroml.errors import UNDECODABLE, ConfigError
 from distroml.security.certificates import write_new
 from distroml.security.credentials import read_private
@@ -114,7 +115,7 @@ class CredentialsFile(Struct, frozen=True):
     async def editing(self) -> AsyncIterator[list[Login]]:
         """The logins, to be changed in place. Other processes that edit wait meanwhile."""
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_directory(self.path.parent, 0o700)
             lock = os.open(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(

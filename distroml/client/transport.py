@@ -38,6 +38,7 @@ from distroml.client.streams import (
     websocket_events,
 )
 from distroml.client.target import Target, find_target
+from distroml.durable import replace_durably
 from distroml.errors import ConfigError, DistroMLError, Unavailable
 from distroml.security.trust import trusting
 
@@ -201,7 +202,8 @@ class Transport:
                     failover.failed(error.detail, reached=True)
                     continue
                 self._preferred = failover.index
-                part.replace(target)
+                # The cluster's copy may be removed next.
+                await asyncio.to_thread(replace_durably, part, target)
                 return size
             raise failover.error(f"GET {path}")
         finally:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from distroml.durable import make_directory, sync_directory
 from distroml.errors import ConfigError
 from distroml.security.credentials import cluster_uri, node_uri, read_private, read_public, read_uri
 from distroml.text.decoding import recoded
@@ -330,7 +331,7 @@ def _file_name(name: str) -> str:
 
 def _make_directory(directory: Path) -> None:
     try:
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_directory(directory, 0o700)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be made: {error.strerror}.", field="dir") from None
 
@@ -381,6 +382,7 @@ def write_new(path: Path, data: bytes, *, mode: int, force: bool) -> None:
                 os.link(fresh, path)  # unlike a rename this fails if the file exists
         finally:
             fresh.unlink(missing_ok=True)
+        sync_directory(path.parent)
     except FileExistsError:
         raise ConfigError(f"{path} exists; --force replaces it.") from None
     except OSError as error:

@@ -22,10 +22,10 @@ from pathlib import Path
 from blake3 import blake3
 
 from distroml import trees
+from distroml.durable import sync_directory
 from distroml.errors import InvalidTree, StoreError
 from distroml.host import open_files
 from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX
-from distroml.runtime.checkpoint.stores.publishing import sync_directory
 
 CHUNK_BYTES = 1024 * 1024
 MAX_OPEN_FILES = 256

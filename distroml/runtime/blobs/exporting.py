@@ -6,9 +6,9 @@ import contextlib
 import os
 from pathlib import Path
 
+from distroml.durable import sync_directory
 from distroml.model import Job, KeptFolder
 from distroml.runtime.blobs.directory import BlobDirectory, MissingBlob
-from distroml.runtime.checkpoint.stores.publishing import sync_directory
 from distroml.trees import Entry, Tree
 
 

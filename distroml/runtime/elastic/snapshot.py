@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from distroml.durable import make_directory, replace_durably
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state.at_rest import from_store, to_store
 from distroml.runtime.training.state.tensor_bytes import tensor_view
@@ -85,11 +85,9 @@ def write(snapshot: Snapshot, path: Path) -> None:
     }
     draft = path.with_name(f"{path.name}.tmp")
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(path.parent)
         save_file(tensors, draft, told | {"blake3": _digest(tensors, told)})
-        with draft.open("rb") as file:
-            os.fsync(file.fileno())
-        draft.replace(path)
+        replace_durably(draft, path)
     except (OSError, SafetensorError) as error:
         raise DistroMLError(
             f"distroml.elastic cannot save its state as {path}: {error}. Make room there, or name another file (save_to)."

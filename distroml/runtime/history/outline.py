@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Final
 
+from distroml.durable import replace_durably
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.records import (
     ID_PATTERN,
@@ -135,7 +135,7 @@ def fold(path: Path, gone: Sequence[Path], told: Sequence[bytes] = ()) -> None:
         encoded = [encode_metric(record) for record in kept]
     new = path.with_name(f"{path.name}.new")
     new.write_bytes(b"".join(frame for _, frame in encode_frames(0, encoded)))
-    os.replace(new, path)
+    replace_durably(new, path)  # the segments that it stands for are removed next
 
 
 def read_outline(path: Path) -> list[bytes]:

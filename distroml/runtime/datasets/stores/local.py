@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from distroml.durable import sync_directory
 from distroml.errors import DataAway, DistroMLError, InvalidDataset
-from distroml.runtime.checkpoint.stores.publishing import sync_directory
 from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.store_urls import StoreUrl, data_url
