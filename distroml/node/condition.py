@@ -21,8 +21,7 @@ from distroml.runtime.agent.identity import STORE_MARK
 from distroml.runtime.blobs.cluster import Blobs
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.replicas.copies import Copies
-from distroml.security.credentials import ClusterKeyFile
-from distroml.security.renewal import Renewable, keep_current
+from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 
 MEASURE_S: Final = 0.5
 LOG_PATIENCE_S: Final = 3.0
@@ -57,8 +56,8 @@ class SelfCheck:
         self._of_links: dict[str, Renewable] = {}
         if tls is not None:
             self._of_links["certificate or CA for its links"] = tls
-        if isinstance(keys, ClusterKeyFile):
-            self._of_links["cluster key"] = keys
+        if keys.path is not None:
+            self._of_links["cluster key"] = ClusterKeyFile(keys, keys.path)
         self._credentials = [*self._of_links.values(), *filter(None, [config.certificate])]
         self._due_s = 0.0
         self._log_fails_since_s: float | None = None

@@ -18,7 +18,6 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from distroml.errors import ConfigError
-from distroml.reports import CredentialFact
 from distroml.text.decoding import recoded
 from distroml.text.lookalikes import lookalike
 from distroml.text.values import unwrapped
@@ -39,37 +38,17 @@ URI_SCHEME: Final = "distroml://"
 class ClusterKeys:
     """The keys of a key file: the first is used, all are accepted. Empty: there is no key."""
 
-    __slots__ = ("_keys",)
+    __slots__ = ("all", "path")
 
-    def __init__(self, *keys: bytes) -> None:
-        self._keys = keys
-
-    @property
-    def all(self) -> tuple[bytes, ...]:
-        return self._keys
+    def __init__(self, *keys: bytes, path: Path | None = None) -> None:
+        self.all = keys
+        self.path = path
 
     def __bool__(self) -> bool:
-        return bool(self._keys)
+        return bool(self.all)
 
     def __repr__(self) -> str:
-        return f"ClusterKeys({', '.join(map(key_id, self._keys))})"
-
-
-class ClusterKeyFile(ClusterKeys):
-    """Keys that follow their file; see ``renewal``."""
-
-    def __init__(self, path: Path, *keys: bytes) -> None:
-        super().__init__(*keys)
-        self._path = path
-        self.refused = ""
-
-    def reload(self, now: float) -> bool:
-        before, self._keys = self._keys, load_cluster_keys(self._path).all
-        return self._keys != before
-
-    def in_use(self) -> dict[Path, CredentialFact]:
-        ids = tuple(map(key_id, self._keys))
-        return {self._path: CredentialFact(use="cluster_key", shown=ids[0], accepted=ids)}
+        return f"ClusterKeys({', '.join(map(key_id, self.all))})"
 
 
 def key_id(key: bytes) -> str:
@@ -113,7 +92,7 @@ def load_cluster_keys(path: Path, *, field: str = "cluster_key_file") -> Cluster
         raise ConfigError(
             f"cluster key file {path} holds the same key twice; remove one line.", field=field
         )
-    return ClusterKeyFile(path, *keys)
+    return ClusterKeys(*keys, path=path)
 
 
 def _parse_key(line: str, where: str, field: str, copied: str) -> bytes:

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from distroml.errors import ConfigError
 from distroml.reports import CredentialFact
+from distroml.security.credentials import ClusterKeys, key_id, load_cluster_keys
 
 RELOAD_INTERVAL_S: Final = 2.0
 EXPIRY_WARNING_S: Final = 14 * 86_400.0
@@ -39,6 +40,22 @@ class Renewable(Protocol):
 
     def in_use(self) -> dict[Path, CredentialFact]:
         """By the file that it came from."""
+
+
+class ClusterKeyFile:
+    """Makes ``keys`` follow their file."""
+
+    def __init__(self, keys: ClusterKeys, path: Path) -> None:
+        self._keys, self._path = keys, path
+        self.refused = ""
+
+    def reload(self, now: float) -> bool:
+        before, self._keys.all = self._keys.all, load_cluster_keys(self._path).all
+        return self._keys.all != before
+
+    def in_use(self) -> dict[Path, CredentialFact]:
+        ids = tuple(map(key_id, self._keys.all))
+        return {self._path: CredentialFact(use="cluster_key", shown=ids[0], accepted=ids)}
 
 
 async def keep_current(
