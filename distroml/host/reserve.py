@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -20,7 +21,7 @@ MAX_PARTS: Final = 4
 """Of a small file system the reserve takes one such part at most."""
 STEP_BYTES: Final = 128 * 1024
 """Released beyond what a write needs: for the file system's own records, and for a job that writes in that instant."""
-SPARE_FILES: Final = 32
+SPARE_FILES: Final = 64
 LEFT_INODES: Final = 8
 """Left free for the sockets that a node makes when it starts."""
 _FALLOC_FL_KEEP_SIZE: Final = 1
@@ -81,9 +82,19 @@ class Reserve:
             return False
         return held_bytes > 0
 
+    def create(self, path: Path, opening: Callable[[], _T]) -> _T:
+        """Open a file that need not exist; a spare one takes its name if no other can be made."""
+        try:
+            return opening()
+        except OSError as error:
+            if error.errno not in FULL:
+                raise
+        self.spend(partial(self.give_inode, path))
+        return self.spend(opening)
+
     def give_inode(self, path: Path) -> None:
-        """Make an empty file of a spare one, if any is left."""
-        for spare in self._spares()[:1]:
+        """Make an empty file of a spare one, unless it exists or none is left."""
+        for spare in [] if path.exists() else self._spares()[:1]:
             spare.rename(path)
 
     def leave_inodes(self) -> None:

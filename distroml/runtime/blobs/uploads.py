@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import aclosing
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from msgspec import Struct
 
@@ -18,6 +20,7 @@ from distroml.errors import (
     FilesLost,
     InvalidRequest,
     InvalidTree,
+    StoreError,
     Unavailable,
 )
 from distroml.runtime.blobs import roots
@@ -35,6 +38,9 @@ _HOW = (
     "'distroml submit' does that; in the API, POST /api/code and PUT /api/code/{name} at one node"
 )
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
 
 class Upload(Struct, frozen=True, kw_only=True):
     """Code, and how far it has been sent."""
@@ -44,6 +50,23 @@ class Upload(Struct, frozen=True, kw_only=True):
     size_bytes: int
     missing: list[str]
     """Blobs that are yet to be sent."""
+
+
+def _or_elsewhere(
+    step: Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]]:
+    """A disk that fails is this node's matter: ``Unavailable`` sends a client to another one, if there is any."""
+
+    @functools.wraps(step)
+    async def guarded(uploads: Uploads, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        try:
+            return await step(uploads, *args, **kwargs)
+        except StoreError as error:
+            if isinstance(error.__cause__, OSError) and uploads.has_peers:
+                raise Unavailable(f"{error.detail} Until then, use another node.") from error
+            raise
+
+    return guarded
 
 
 class Uploads:
@@ -56,6 +79,11 @@ class Uploads:
         self._blobs, self._disk = blobs, blobs.disk
         self._proofs = Proofs()
 
+    @property
+    def has_peers(self) -> bool:
+        return bool(self._blobs.exchange.connected())
+
+    @_or_elsewhere
     async def offer(self, encoded: bytes, sender: Sender | None = None) -> Upload:
         """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
 
@@ -76,6 +104,7 @@ class Uploads:
             return await self._progress(name, tree, sender)
         return upload
 
+    @_or_elsewhere
     async def receive(
         self, name: str, chunks: AsyncIterator[bytes], sender: Sender | None = None
     ) -> Upload:
@@ -111,6 +140,7 @@ class Uploads:
         await self._disk.run(self._disk.blobs.put_many, small)
         return await self._progress(name, tree, sender)
 
+    @_or_elsewhere
     async def secure(
         self, name: str, replicas: int | None = None, sender: Sender | None = None
     ) -> int:

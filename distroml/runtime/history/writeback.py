@@ -62,6 +62,7 @@ class Writeback:
         self._segment_bytes = segment_bytes
         self._flush_s = flush_s
         self._dirty: dict[StreamKey, Stream] = {}
+        self._failing: set[StreamKey] = set()
         self._doomed: list[_Removal] = []
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -210,7 +211,8 @@ class Writeback:
             if stream.dead:
                 continue
             if error is not None:
-                log.error("history: cannot write %s: %s; trying again", stream.key, error)
+                if stream.key not in self._failing:  # the node's log may be on the same disk
+                    log.error("history: cannot write %s: %s; trying again", stream.key, error)
                 stream.abort(write)
                 with contextlib.suppress(OSError):
                     stream.directory.mkdir(parents=True, exist_ok=True)
@@ -219,6 +221,7 @@ class Writeback:
                 done.append(write)
             # What came during the write has set its own timer.
             self.mark(stream, is_awaited=error is not None)
+        self._failing = set(failed)
         self._committed(done)
 
 

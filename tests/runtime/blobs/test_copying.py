@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from distroml import trees
-from distroml.errors import FilesAway, FilesLost, StoreError
+from distroml.errors import FilesAway, FilesLost, StoreError, Unavailable
 from distroml.model import NodeStatus
 from distroml.runtime.blobs import wire
 from distroml.runtime.blobs.uploads import Uploads
 from distroml.runtime.replicas import exchange, upkeep
 from distroml.runtime.replicas.wire import CHUNK_BYTES
-from tests.runtime.blobs.world import FILES, LARGE, BlobWorld
+from tests.runtime.blobs.world import FILES, LARGE, BlobWorld, tree_with
 from tests.runtime.replicas.world import until, within
 
 ALL = tuple(FILES.values())
@@ -189,3 +189,10 @@ async def test_the_only_voter_takes_code_without_its_learners_and_copies_it_late
         world.start("x")
         await world.blobs["a"].upkeep.round()
         assert world.having(*ALL) == "ax"
+
+
+async def test_code_for_a_disk_that_takes_nothing_is_to_go_to_another_node(tmp_path: Path) -> None:
+    async with BlobWorld(tmp_path, "ab") as world:
+        (tmp_path / "b").touch()
+        with pytest.raises(Unavailable, match=r"Node 'b' cannot keep files .* use another node"):
+            await Uploads(world.blobs["b"]).offer(trees.encode(tree_with(FILES)))

@@ -1,0 +1,193 @@
+"""What the checks of ``distroml doctor`` find, and what a broken node answers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from distroml import levels
+from distroml.client import AsyncClient
+from distroml.http.views.checkup import checkup
+from distroml.model import NodeStatus
+from distroml.model.backups import LastBackup
+from distroml.model.standing import Standing
+from distroml.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
+from tests.fake_nodes import fake_nodes, says
+from tests.http.node import MemoryNode, Observed, Raft, served
+
+NOW, DAY_S = time.time(), 86_400
+DISK = DiskFact(use="data", size_bytes=2**30, free_bytes=2**29, inodes=1000, free_inodes=500)
+CA = CredentialFact(use="links_ca", expires_at=NOW + 15 * DAY_S, shown="old", accepted=("old",))
+WELL = Condition(disks=(DISK, replace(DISK, use="store")), credentials=(CA,))
+Harm = Callable[[MemoryNode], object]
+
+
+def sound_cluster() -> MemoryNode:
+    """Voters a, b and c, and the learner d, as a knows them."""
+    node = MemoryNode()
+    node.raft_view = Raft(voters=("a", "b", "c"))
+    for name in "abcd":
+        node.register(name)
+        report = NodeReport(
+            node=name, incarnation=1, sequence=1, at=NOW, slots=4, level=levels.NEWEST
+        )
+        node.reports[name] = Observed(replace(report, version="1", condition=WELL))
+    state(last_backup=LastBackup(at=NOW - 6 * DAY_S, index=1, with_files=False))(node)
+    return node
+
+
+def state(**changes: Any) -> Harm:
+    return lambda node: setattr(node.replica, "state", replace(node.state(), **changes))
+
+
+def registered(name: str, **changes: Any) -> Harm:
+    def harm(node: MemoryNode) -> None:
+        nodes = node.state().nodes
+        state(nodes={**nodes, name: replace(nodes[name], **changes)})(node)
+
+    return harm
+
+
+def raft(**changes: Any) -> Harm:
+    return lambda node: setattr(node, "raft_view", replace(node.raft_view, **changes))
+
+
+def seen(name: str, **changes: Any) -> Harm:
+    return lambda node: node.reports.update({name: replace(node.reports[name], **changes)})
+
+
+def reports(name: str, **changes: Any) -> Harm:
+    return lambda node: seen(name, report=replace(node.reports[name].report, **changes))(node)
+
+
+def finds(name: str, **changes: Any) -> Harm:
+    return reports(name, condition=replace(WELL, **changes))
+
+
+def disks(**changes: Any) -> Harm:
+    return finds("b", disks=tuple(replace(one, **changes) for one in WELL.disks))
+
+
+def ca(**changes: Any) -> Harm:
+    return finds("b", credentials=(replace(CA, **changes),))
+
+
+def found(*harms: Harm) -> list[str]:
+    node = sound_cluster()
+    for harm in harms:
+        harm(node)
+    result = checkup(node.state(), node.observed(), node.raft(), node.differs, name="a", now=NOW)
+    findings = [(check, one) for check, some in result.checks.items() for one in some]
+    serious = [(check, one) for check, one in findings if one.severity != "note"]
+    assert all(one.advice for _, one in serious)
+    return [f"{one.severity} {check} {one.node}: {one.problem}" for check, one in serious]
+
+
+@pytest.mark.parametrize(
+    ("harm", "begins"),
+    [
+        (seen("c", connected=False), "error voters c: this voter is down"),
+        (seen("c", age_s=11), "error voters c: this voter is down"),
+        (finds("c", awaits="it is new"), "error voters c: its vote does not count: it is new"),
+        (raft(voters=("a", "b")), "warning voters None: 2 voters survive no more failures than 1"),
+        (lambda node: node.differs.update(b=7), "error voters b: its state differs"),
+        (seen("d", connected=False), "warning nodes d: this learner is down"),
+        (registered("d", standing=Standing(aside_for=("*",))), "warning nodes d: it is set aside"),
+        (reports("d", unfit="no torch"), "error nodes d: it cannot start workers: no torch"),
+        (finds("b", unlinked=("c", "gone")), "error links b: it has no link with c"),
+        (reports("b", reach=Reach(apart=("c",))), "warning links b: its ranks cannot connect"),
+        (disks(free_bytes=2**26), "warning disks b: its data disk has 64 of 1,024 MiB free"),
+        (disks(free_inodes=99), "warning disks b: its data disk has 99 of 1,000 inodes free"),
+        (disks(trouble="read-only"), "error disks b: it gets no ranks: read-only"),
+        (reports("d", broken="its log"), "error disks d: it gets no ranks: its log"),
+        (finds("b", snapshot_error="too large"), "error disks b: its log grows"),
+        (ca(expires_at=NOW + DAY_S), "warning certificates b: the CA of the links expires on"),
+        (ca(expires_at=NOW), "error certificates b: the CA of the links expired on"),
+        (ca(use="api", shown="", refused="cut off"), "warning certificates b: it keeps"),
+        (
+            ca(shown="new", accepted=("old", "new")),
+            "error certificates b: the CA of the links that it uses is unknown to a, c, d",
+        ),
+        (finds("a", clock_set_s=60.0), "warning clocks a: its clock is 60 s ahead of that of b"),
+        (reports("c", at=NOW - 5), "warning clocks c: its clock is 5 s behind"),
+        (reports("c", version="2"), "warning versions None: the nodes run different versions"),
+        (state(level=levels.NEWEST - 1), "warning versions None: the upgrade from level"),
+        (reports("c", condition=None), "warning versions None: disks, certificates and clocks of"),
+        (finds("a", copies_missing=3), "warning copies None: copies that"),
+        (finds("a", files_lost=1), "error copies None: files of"),
+        (state(last_backup=None), "warning backup None: no backup was ever made"),
+        (
+            state(last_backup=LastBackup(at=NOW - 8 * DAY_S, index=1, with_files=True)),
+            "warning backup None: the last one is 8 days old",
+        ),
+    ],
+)
+def test_one_fault_is_one_finding(harm: Harm, begins: str) -> None:
+    (only,) = found(harm)
+    assert only.startswith(begins)
+
+
+def test_what_is_harmless_is_no_finding() -> None:
+    left = registered("d", status=NodeStatus.LEFT), seen("d", connected=False)
+    late = reports("c", at=NOW - 8), seen("c", age_s=8)
+    assert found(*left, *late, registered("b", drained=True), ca(accepted=("old", "new"))) == []
+
+
+def test_without_a_leader_reports_say_who_is_down() -> None:
+    lines = found(raft(leader=None), seen("b", connected=False), finds("c", awaits="it is new"))
+    assert lines[0] == "error voters None: a knows no leader; 1 of 3 voters count, and 2 must"
+    assert len(lines) == 3
+
+
+async def test_a_broken_node_says_so_and_stays_behind_a_load_balancer() -> None:
+    node = sound_cluster()
+    reports("a", broken="the disk is full")(node)
+    async with served(node) as api:
+        ready = await api.get("/ready")
+        assert ready.status == 503
+        assert "the disk is full" in ready.json["detail"]
+        assert (await api.get("/ready?leader=optional")).status == 200
+        assert (await api.get("/health")).json["reason"] == "the disk is full"
+        assert (await api.get("/api/cluster/nodes")).json["nodes"][0]["unfit"] == "the disk is full"
+        metrics = (await api.get("/metrics")).body.decode()
+    assert 'distroml_node_broken{node="a"} 1.0' in metrics
+    assert 'distroml_node_disk_free_inodes{disk="store",node="b"} 500.0' in metrics
+    assert "distroml_links_ca_certificate_expiry_timestamp_seconds 1" in metrics
+
+
+def health(name: str, reason: str = "") -> Any:
+    return says({"node": name, "reason": reason, "version": "1"})
+
+
+async def test_a_node_that_runs_unheard_is_asked_itself_and_gets_no_token() -> None:
+    node, tokens = sound_cluster(), []
+
+    async def cut_off(request: Any) -> Any:
+        tokens.append(request.headers.get("Authorization"))
+        return await health("c", "no leader is known")(request)
+
+    async with served(node) as api, fake_nodes(health("b"), cut_off, health("d")) as others:
+        for name, url in zip("abcd", [api.base, *(one.url for one in others)], strict=True):
+            registered(name, http=url)(node)
+        seen("c", connected=False)(node)
+        async with AsyncClient(api.base, token="secret") as client:
+            answer = await client.doctor()
+    (finding,) = answer["checks"]["api"]
+    assert finding["problem"] == "it runs, but a does not hear it; it says: no leader is known"
+    assert (answer["seen_from"], answer["errors"], tokens) == ("a", 2, [None])
+
+
+async def test_a_node_without_a_checkup_still_tells_its_health() -> None:
+    async def older(request: Any) -> Any:
+        missing = says({"type": "/problems/not-found", "detail": "No such route."}, 404)
+        return await (health("a", "no leader") if request.path == "/health" else missing)(request)
+
+    async with fake_nodes(older) as (fake,), AsyncClient(fake.url, token="") as client:
+        answer = await client.doctor()
+    said, unchecked = (one["problem"] for one in answer["checks"]["api"])
+    assert said == "no leader"
+    assert unchecked.startswith("nothing else was checked")
