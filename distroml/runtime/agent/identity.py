@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.consensus.disk import ReservingDisk
+from distroml.durable import make_directory
 from distroml.errors import UNDECODABLE, ConfigError, StoreError
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.interface import exists
@@ -120,7 +121,7 @@ class DataDirectory:
         self.path = path
         self._identity = {"name": name, "cluster_id": cluster_id}
         try:
-            path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_directory(path, 0o700)
             self._lock: IO[bytes] = (path / _LOCK).open("ab")
         except OSError as error:
             raise unusable(path, error) from None
@@ -223,8 +224,7 @@ def _hold(lock: IO[bytes]) -> None:
 def _write(path: Path, content: bytes) -> None:
     """Replace a file of the data directory, durably; also on a full disk, or the node could not start."""
     fresh, disk = path.with_name(f"{path.stem}.tmp"), ReservingDisk(path.parent)
-    disk.reserve.leave_inodes()
-    with disk.reserve.spend(lambda: fresh.open("wb")) as file:
+    with disk.reserve.create(fresh, lambda: fresh.open("wb")) as file:
         disk.write(file.fileno(), content)
         os.fsync(file.fileno())
     disk.replace(fresh, path)
