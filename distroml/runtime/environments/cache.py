@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from distroml.runtime.checkpoint.stores.publishing import sync_directory
+from distroml.durable import sync_directory
 
 KEPT_ENVIRONMENTS = 8
 """The most recently used ones. Those that are in use stay in any case."""
