@@ -18,7 +18,7 @@ from distroml.runtime.coordinator.incurable import are_the_same
 MAX_HOSTS: Final = 8
 """That a job avoids, and that one error is tried on."""
 MAX_IN_PLACE: Final = 3
-"""Failures in a row on one host after which a job leaves it although it makes progress there."""
+"""Failures in a row after which a job leaves a host: equal ones with progress between them, or any without."""
 
 
 def avoided_by(job: Job) -> tuple[str, ...]:
@@ -39,9 +39,10 @@ def should_leave(job: Job) -> bool:
     resumed_nothing = last.generation == 1 and job.spec.continues is None
     recurs = len(job.incidents) > 1 and are_the_same(job.incidents[-2].cause, last.cause)
     made_no_progress = job.backoff_s > 0
-    if made_no_progress and (resumed_nothing or recurs):
+    if made_no_progress and (resumed_nothing or recurs or job.strikes >= MAX_IN_PLACE):
         return True
-    return [name for name, _ in faults] == [faults[-1][0]] * MAX_IN_PLACE
+    here = [one.cause for name, one in faults if name == last.cause.node]
+    return sum(are_the_same(one, last.cause) for one in here) == MAX_IN_PLACE
 
 
 def is_last_chance(job: Job, cause: Cause, strikes: int) -> bool:

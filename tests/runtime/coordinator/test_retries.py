@@ -111,6 +111,19 @@ def test_a_script_leaves_its_standby_processes_unless_it_made_progress(
     assert (scene.job().generation_number, where(scene)) == (2, then)
 
 
+def test_a_script_that_fails_to_resume_tries_once_more_with_the_worker_that_saw_it() -> None:
+    scene = Scene("a", "b").starting("a", script="python train.py")
+    places = []
+    for code in (-9, 1, 1):
+        scene.train(step=0)
+        end = ProgramEnd(exit_code=code, at=scene.wall_s)
+        scene.change(0, phase=WorkerPhase.PARKED, program_end=end)
+        for after_s in (0.1, 0.1, 1.0):
+            scene.step(after_s)
+        places.append(where(scene))
+    assert places == ["a", "a", "b"]
+
+
 def test_survivors_keep_their_state_on_the_host_that_is_avoided() -> None:
     scene = Scene("a", "b").running("a", "a")
     scene.fails(0, LOST_MOUNT)

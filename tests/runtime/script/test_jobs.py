@@ -347,14 +347,15 @@ RECORDS = """
 """
 BAD = {
     "no file": ("", "python trian.py", "no file 'trian.py'", 1),
-    "no command": ("", "trainer --now", "no command 'trainer'", 1),
-    "no such python": ("", "python3.99 train.py", "Install that Python", 1),
-    "no package": ("import not_there", "train.py", "--environment", 2),
-    "syntax": ("type Pair = = 1", "python train.py", "is Python 3.", 2),
-    "error file": (RECORDS, "python train.py", "ValueError: recorded", 2),
+    "no command": ("", "trainer --now", "no command 'trainer'", 3),
+    "no such python": ("", "python3.99 train.py", "Install that Python", 3),
+    "no package": ("import not_there", "train.py", "--environment", 3),
+    "syntax": ("type Pair = = 1", "python train.py", "is Python 3.", 3),
+    "error file": (RECORDS, "python train.py", "ValueError: recorded", 3),
     "usage": ("import sys; sys.exit('give --data')", "python train.py", "give --data", 3),
     "says so": ("print('wrong Python'); exit(78)", "python train.py", "wrong Python", 1),
 }
+"""Last, how often it starts: what one of the three nodes might have is tried on each."""
 
 
 @pytest.mark.quick("no file")
