@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from distroml.host.reserve import FULL, Reserve
+from distroml.host.reserve import Reserve
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
@@ -93,13 +93,7 @@ class ReservingDisk(RealDisk):
         self.reserve = Reserve(data_dir / "raft")
 
     def open_append(self, path: Path) -> int:
-        try:
-            return super().open_append(path)
-        except OSError as error:
-            if error.errno not in FULL or path.exists():
-                raise
-        self.reserve.spend(partial(self.reserve.give_inode, path))
-        return self.reserve.spend(partial(super().open_append, path))
+        return self.reserve.create(path, partial(super().open_append, path))
 
     def write(self, descriptor: int, content: bytes) -> None:
         view = memoryview(content)
