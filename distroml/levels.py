@@ -86,6 +86,8 @@ COMMANDS: Final[dict[str, int]] = {
     "FailDatasetTask": 7,
     "RemoveDataset": 7,
     "ExecInJob": 8,
+    "AddVoter": 10,
+    "RemoveVoter": 10,
     "ClaimSlots": 10,
     "DeleteLeftovers": 10,
     "ConfirmDeletions": 10,

@@ -115,6 +115,7 @@ _GROUPS = {
         "cluster:nodes": "List the nodes and what each offers.",
         "doctor:doctor": "Check the cluster, and say what to do.",
         "cluster:leader": "Show the leader, or hand leadership to another node.",
+        "voters:voter": "List the voters, add one or remove one.",
         "cluster:drain": "Move a node's workers elsewhere after a whole step.",
         "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
         "backups:backup": "Write a backup of the cluster, or verify one.",
@@ -134,6 +135,7 @@ _WITH_COMMANDS = frozenset(
         "projects:project",
         "webhooks:webhook",
         "certs:certs",
+        "voters:voter",
     }
 )
 """Commands with subcommands: the library lets only their own module set more than name and help."""

@@ -28,6 +28,7 @@ from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.records import RecordCalls
 from distroml.client.calls.sign_in import SignInCalls
+from distroml.client.calls.voters import VoterCalls
 from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.calls.worker_groups import WorkerGroupCalls
 from distroml.client.target import find_target
@@ -51,6 +52,7 @@ class AsyncClient(
     RecordCalls,
     ArchiveCalls,
     SignInCalls,
+    VoterCalls,
     WebhookCalls,
     WorkerGroupCalls,
 ):

@@ -24,6 +24,7 @@ from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.records import BlockingRecordCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
+from distroml.client.calls.voters import BlockingVoterCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.calls.worker_groups import BlockingWorkerGroupCalls
 from distroml.client.transport import DEFAULT_TIMEOUT_S
@@ -50,6 +51,7 @@ class Client(
     BlockingRecordCalls,
     BlockingArchiveCalls,
     BlockingSignInCalls,
+    BlockingVoterCalls,
     BlockingWebhookCalls,
     BlockingWorkerGroupCalls,
 ):

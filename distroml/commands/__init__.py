@@ -54,6 +54,7 @@ from distroml.commands.jobs import (
 from distroml.commands.pausing import PausingCommand
 from distroml.commands.projects import ProjectCommand
 from distroml.commands.tracking import RecordTracking
+from distroml.commands.voters import VoterCommand
 from distroml.commands.webhooks import WebhookCommand
 from distroml.commands.worker_groups import WorkerGroupCommand
 
@@ -108,6 +109,7 @@ AnyCommand = (
     | CheckpointCommand
     | AccountCommand
     | BackupCommand
+    | VoterCommand
     | ProjectCommand
     | PausingCommand
     | WebhookCommand

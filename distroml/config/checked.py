@@ -22,7 +22,7 @@ from distroml.config.own_name import host_name, name_for, usual_directory
 from distroml.config.settings import ENV_PREFIX, NodeSettings
 from distroml.config.sources import read
 from distroml.consensus.authentication import LinkSecurity, load_link_security
-from distroml.consensus.peers import Address
+from distroml.consensus.peers import Address, LinkLimits
 from distroml.consensus.proposer import MAX_DECISION_BYTES
 from distroml.consensus.raft_types import RaftSettings
 from distroml.errors import ConfigError, InvalidSpec
@@ -54,7 +54,7 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
 
     name: str
     voters: dict[str, Address]
-    """All voters by name, this node included unless it is a learner; one entry for a one-node cluster."""
+    """The voters that the flags name, this node included unless it joins them. The log says who votes by now."""
     advertise: Address | None
     """Where the voters reach this learner; None: this node is a voter."""
     listen: Address | None
@@ -183,6 +183,7 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
         election_max_s=election_s * 2,
         heartbeat_s=settings.heartbeat_ms / 1000,
         check_quorum_s=max(RaftSettings().check_quorum_s, election_s),
+        alone_wait_s=2 * LinkLimits().backoff_max_s if settings.peers else 0.0,
         compaction_entries=settings.snapshot_entries,
         entry_max_bytes=MAX_DECISION_BYTES,
     )

@@ -38,6 +38,7 @@ from distroml.consensus.frames import (
     Lane,
     LinkLimits,
     LinkMessage,
+    Members,
     Ping,
     Refused,
     TagOf,
@@ -53,6 +54,7 @@ from distroml.consensus.frames import (
     welcome_refusal,
 )
 from distroml.consensus.link_tls import TlsEndpoint
+from distroml.consensus.membership import Membership
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ _TOLD: Final = {
     "cluster": "it is of another cluster",
     "unknown_peer": "it does not have this node among its peers",
     "other_voters": "it was given other voters in --peers than this node",
+    "other_epoch": "one of the two has the log of a cluster that was restored or revived since",
     "name_taken": "there is already another node with this node's name",
     "too_many_learners": "it has as many learners as it takes",
     "learner_address": "it cannot use the address that this learner gave",
@@ -87,6 +90,7 @@ class Owner(Protocol):
     limits: LinkLimits
     security: LinkSecurity
     level: int
+    membership: Membership | None
 
     def count(self, counter: str, by: int = 1) -> int: ...
     def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
@@ -94,6 +98,9 @@ class Owner(Protocol):
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:
         """Why this hello is refused, as a counter's name, or None."""
+
+    def hear(self, peer: str, membership: Membership | None) -> bool:
+        """Take what an authenticated peer says of its log. False: it is of another epoch."""
 
     def established_inbound(self, connection: Inbound) -> None: ...
     def closed_inbound(self, connection: Inbound) -> None: ...
@@ -282,6 +289,7 @@ class Outbound(_Connection):
         self.hello = hello
         self.peer_incarnation = 0
         self.peer_level = 0
+        self.version = 0
         self._idle = True
         self.ready: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
@@ -321,9 +329,13 @@ class Outbound(_Connection):
             self.refuse("wrong_key", self._about_key(welcome))
             return
         self.peer_incarnation, self.peer_level = welcome.incarnation, welcome.level
+        self.version = welcome.version
         self.say(Confirm(secrets.dialer_proof))
         self._establish(MAX_HANDSHAKE_BYTES, secrets.dialer_tag_key, secrets.acceptor_tag_key)
-        if not self.ready.done():
+        # Only after the confirmation, without which a peer of an earlier epoch would not believe the hello.
+        if not self.owner.hear(self.peer, welcome.membership):
+            self.refuse("other_epoch", f"{self.other} is of another epoch")
+        elif not self.ready.done():
             self.ready.set_result(True)
 
     def _about_key(self, welcome: Welcome) -> str:
@@ -399,9 +411,11 @@ class Inbound(_Connection):
             case Hello() as hello if self.hello is None:
                 self._on_hello(hello)
             case Confirm(proof=proof) if self.hello is not None and not self.established:
-                self._on_confirm(proof)
+                self._on_confirm(self.hello, proof)
             case Ping() if self.established:
                 pass
+            case Members(membership=membership) if self.established:
+                self._hear(membership)
             case Refused(reason=reason):
                 self.was_refused(reason, "refused_by_dialer")
             case _:
@@ -418,7 +432,9 @@ class Inbound(_Connection):
         self.hello = hello
         owner, version = self.owner, agreed_version(hello) or OLDEST_VERSION
         nonce = fresh_nonce(version)
-        welcome = Welcome(version, owner.name, owner.incarnation, nonce, b"", level=levels.NEWEST)
+        welcome = Welcome(
+            version, owner.name, owner.incarnation, nonce, b"", levels.NEWEST, owner.membership
+        )
         self._secrets = owner.security.as_acceptor(transcript(hello, welcome))
         self.say(msgspec.structs.replace(welcome, proof=self._secrets.acceptor_proof))
 
@@ -428,14 +444,21 @@ class Inbound(_Connection):
             return None
         return "wrong_certificate"
 
-    def _on_confirm(self, proof: bytes) -> None:
+    def _on_confirm(self, hello: Hello, proof: bytes) -> None:
         agreed = self._secrets
         if not same(proof, agreed.dialer_proof):
             self.refuse("wrong_key", f"{self.other} does not have this cluster's key")
             return
         limit_bytes = self.owner.limits.frame_bytes
         self._establish(limit_bytes, agreed.acceptor_tag_key, agreed.dialer_tag_key)
-        self.owner.established_inbound(self)
+        if self._hear(hello.membership):
+            self.owner.established_inbound(self)
+
+    def _hear(self, membership: Membership | None) -> bool:
+        same_epoch = self.owner.hear(self.peer, membership)
+        if not same_epoch:
+            self.refuse("other_epoch", f"{self.other} is of another epoch")
+        return same_epoch
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)

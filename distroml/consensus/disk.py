@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import fcntl
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from distroml.host.file_identity import fingerprint
 from distroml.host.reserve import Reserve
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
@@ -22,6 +24,7 @@ class Disk(Protocol):
     def make_directory(self, path: Path) -> None: ...
     def names(self, directory: Path) -> list[str]: ...
     def read(self, path: Path) -> bytes: ...
+    def fingerprint(self, path: Path) -> str: ...
     def open_append(self, path: Path) -> int: ...
     def write(self, descriptor: int, content: bytes) -> None: ...
     def sync(self, descriptor: int) -> None: ...
@@ -44,6 +47,10 @@ class RealDisk:
 
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
+
+    def fingerprint(self, path: Path) -> str:
+        """Stays when the file is written or renamed; a copy has another one."""
+        return fingerprint(path)
 
     def open_append(self, path: Path) -> int:
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -120,15 +127,20 @@ class ReservingDisk(RealDisk):
         self.reserve.refill()  # before a job takes what has become free
 
 
-def write_atomically(disk: Disk, target: Path, content: bytes) -> None:
-    """`target` has the old content or the new one, never a mixture, whenever we die."""
+def write_atomically(disk: Disk, target: Path, content: bytes | Callable[[str], bytes]) -> int:
+    """`target` has the old content or the new one, never a mixture, whenever we die.
+
+    A function makes the content from the new file's fingerprint. Returns its size.
+    """
     temporary = target.with_name(target.name + ".tmp")
     disk.remove(temporary)
     descriptor = disk.open_append(temporary)
     try:
-        disk.write(descriptor, content)
+        written = content(disk.fingerprint(temporary)) if callable(content) else content
+        disk.write(descriptor, written)
         disk.sync(descriptor)
     finally:
         disk.close(descriptor)
     disk.replace(temporary, target)
     disk.sync_directory(target.parent)
+    return len(written)

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from distroml.consensus.library_fields import CANDIDATE, FOLLOWER, LEADER, LibraryFields
+from distroml.consensus.library_fields import CANDIDATE, FOLLOWER, LEADER
 from distroml.consensus.messages import PreVote, RequestVote, TimeoutNow, VoteGranted, VoteReply
+from distroml.consensus.proofs import is_copy
 from distroml.consensus.raft_log import FIRST_INDEX
+from distroml.consensus.rollbacks import Rollbacks
 
 _STICKY_SHARE: Final = 0.9
 """Fraction of the minimum election timeout for which a voter stays loyal after hearing the leader.
@@ -19,7 +21,7 @@ It is below 1 so that the first follower to time out is not refused by one that 
 slightly later."""
 
 
-class Elections(LibraryFields):
+class Elections(Rollbacks):
     """The candidate's and the voter's side; mixed into `hardening.HardenedRaft`."""
 
     heard_leader_at: float
@@ -31,10 +33,13 @@ class Elections(LibraryFields):
     pre_vote_at: float
     supporters: set[str]
     """Voters that granted the current pre-vote or vote, this node included."""
-    founders: dict[str, int]
-    """Voters that granted the last pre-vote, with the nonce of their blank directory: they would found the cluster."""
-    knowing: set[str]
-    """Voters with a proven directory that have answered this node's vote requests."""
+    pre_votes: dict[str, int]
+    """Voters that granted the last pre-vote, whether they count or not, with their `unproven`."""
+    votes_again: dict[str, int]
+    """Those of them that then granted their vote from the same directory."""
+    directories: dict[str, int]
+    """The `unproven` of each voter that has answered this node's requests."""
+    started_at: float
 
     def _majority(self, count: int) -> bool:
         return count > len(self.voters) // 2
@@ -44,44 +49,78 @@ class Elections(LibraryFields):
         return self.settings.pre_vote_retry_s * self.rng.uniform(0.5, 1.5)
 
     def _may_campaign(self) -> bool:
-        """Whether this voter may start an election. One whose directory was emptied has forgotten its votes, so it may
-        do so only in a cluster where everything is new.
-        """
-        return not self.learner and (self.log.proven or self.log.blank)
+        """Whether this voter may start an election. One that has forgotten its votes needs those of all voters
+        (`proofs`), so it must not know that there are others by now."""
+        if self.learner or self.log.proven:
+            return not self.learner
+        waits = not self.peers and self.now < self.started_at + self.settings.alone_wait_s
+        return (self.log.blank or is_copy(self.log.nonce)) and not waits and not self.is_outdated()
 
     def _founding(self) -> bool:
         """Whether this node has no history yet, so that its election could only found the cluster,
         which needs all voters."""
-        return self.log.blank and not self.log.proven
+        return self.log.blank and not self.log.proven and not is_copy(self.log.nonce)
 
     def _enough(self) -> bool:
-        supporters = len(self.supporters)
+        return self.log.proven and self._majority(len(self.supporters))
+
+    def is_unanimous(self, directories: dict[str, int]) -> bool:
+        """Whether these votes are enough although too few of them count: see `proofs`."""
+        if not self._all_voters() <= directories.keys() or self.is_outdated():
+            return False
         if self._founding():
-            return supporters == len(self.voters)
-        return self._majority(supporters)
+            return all(directories.values())
+        kept = [name for name in self.voters if not directories[name] or is_copy(directories[name])]
+        return self._majority(len(kept))
+
+    def _all_voters(self) -> set[str]:
+        """With those before a change that may not be committed: a majority of them may have gone on without it."""
+        if self.membership.index <= self.known_committed:
+            return set(self.voters)
+        before = self.membership_at(self.membership.index - 1)
+        return {*self.voters, *(before.names or self.given_voters)}
+
+    def _asked(self) -> list[Any]:
+        if not self._meets_copies():
+            return self.others
+        names = sorted(self._all_voters().intersection(self.nodes) - {self.name})
+        return [self.nodes[name] for name in names]
+
+    def _meets_copies(self) -> bool:
+        return is_copy(self.unproven) or any(map(is_copy, self.directories.values()))
+
+    def _accepted_nonce(self, node: Any) -> int:
+        """The unproven directory from which this candidate would take a vote of `node`."""
+        if self._meets_copies():
+            return self.directories.get(node.id, 0)
+        return self.founder_nonce(node.id)
 
     def _counts(self, node: Any, unproven: int) -> bool:
-        """Whether a voter with such a directory counts in this node's election. To found the
-        cluster, only voters with a new directory count; afterwards, only those that have lost no
-        state."""
-        if self._founding():
-            return unproven != 0
-        return unproven in (0, self.founder_nonce(node.id))
+        """Whether a voter with such a directory counts toward a majority: it has lost no state."""
+        return node in self.peers and unproven in (0, self.founder_nonce(node.id))
 
     def awaited(self) -> str:
         """What has to happen before this voter may take part in elections; empty if it
         already may."""
-        if not self.unproven:
+        if not self.unproven or self.learner:
             return ""
-        if self.leader_node is not None or not self.log.blank:
-            return "this voter's data directory is new; it votes once a leader has proven that it has everything"
-        if self.knowing:
-            return (
-                f"this voter's data directory is new, but not that of {', '.join(sorted(self.knowing))}: the cluster "
-                "exists, and needs a majority of the voters that still have their data"
-            )
         silent = [node.id for node in self.others if node not in self.connected]
         whom = f"; not heard yet: {', '.join(silent)}" if silent else ""
+        if is_copy(self.unproven):
+            return (
+                "this voter's data directory is a copy or was rolled back; it votes once a leader has proven that it has "
+                f"everything, or all voters have met{whom}"
+            )
+        if self.leader_node is not None or not self.log.blank:
+            return "this voter's data directory is new; it votes once a leader has proven that it has everything"
+        if knowing := [name for name, one in self.directories.items() if not one or is_copy(one)]:
+            return (
+                f"this voter's data directory is new, but not that of {', '.join(sorted(knowing))}: the cluster "
+                "exists, and needs a majority of the voters that still have their data"
+            )
+        if self.is_outdated():
+            voters = ", ".join(self.newest_heard.names)
+            return f"this node's data directory is new; it waits for the log of the voters {voters}"
         return f"a new cluster starts once all of its voters have met{whom}"
 
     def seek_election(self) -> None:
@@ -91,7 +130,7 @@ class Elections(LibraryFields):
             )
         if not self._may_campaign():
             return
-        self.founders = {self.name: self.log.nonce}
+        self.pre_votes, self.votes_again = {self.name: self.unproven}, {}
         if not self.peers:
             self.campaign(transfer=False)
             return
@@ -99,9 +138,9 @@ class Elections(LibraryFields):
         self.pre_vote_term, self.pre_vote_at = self.term + 1, self.now
         self.supporters = {self.name}
         last_index, last_term = self.log.last_index, self.log.last_term
-        for node in self.others:
-            founded = self.founder_nonce(node.id)
-            self.emit(node, PreVote(self.pre_vote_term, last_index, last_term, founded))
+        for node in self._asked():
+            known = self._accepted_nonce(node), self.held_by(node)
+            self.emit(node, PreVote(self.pre_vote_term, last_index, last_term, *known))
 
     def campaign(self, *, transfer: bool) -> None:
         """Starts a real election (Raft, section 5.2)."""
@@ -112,10 +151,11 @@ class Elections(LibraryFields):
         self.set_role(CANDIDATE)
         self.adopt_term(self.term + 1, self.name)
         self.votes = 1
+        self.votes_again = {} if transfer else {self.name: self.unproven}
         last_index, last_term = self.log.last_index, self.log.last_term
-        for node in self.others:
-            founded = self.founder_nonce(node.id)
-            self.emit(node, RequestVote(self.term, last_index, last_term, transfer, founded))
+        for node in self._asked():
+            known = self._accepted_nonce(node), self.held_by(node)
+            self.emit(node, RequestVote(self.term, last_index, last_term, transfer, *known))
         if not self.peers:
             self.become_leader()
 
@@ -129,9 +169,8 @@ class Elections(LibraryFields):
 
     def _refuses_as_forgetful(self, question: PreVote | RequestVote) -> bool:
         """Whether this voter refuses because it may have forgotten a vote. With an empty directory
-        it votes only to found a cluster, or for a candidate that knows that this same directory
-        took part in the founding."""
-        if self.log.proven or (question.founded and question.founded == self.log.nonce):
+        it votes only to found a cluster, or for a candidate that names this same directory."""
+        if self.log.proven or is_copy(self.log.nonce) or question.founded == self.log.nonce:
             return False
         blank_candidate = question.last_index == FIRST_INDEX and question.last_term == 0
         return not (self.log.blank and blank_candidate)
@@ -149,6 +188,7 @@ class Elections(LibraryFields):
         )
 
     def on_pre_vote(self, node: Any, question: PreVote) -> None:
+        self.check_held(node, question.held)
         behind = (question.last_term, question.last_index) < (
             self.log.last_term,
             self.log.last_index,
@@ -167,13 +207,13 @@ class Elections(LibraryFields):
             soonest = self.now + self.retry_s()
             self.election_deadline = max(self.election_deadline, soonest)
         # Hazard L4: a refusal carries our term, else a candidate behind in terms never catches up.
-        self.emit(node, VoteReply(question.term, granted, self.term, self.unproven))
+        self.emit(
+            node, VoteReply(question.term, granted, self.term, self.unproven, self.held_by(node))
+        )
 
     def on_vote_reply(self, node: Any, reply: VoteReply) -> None:
-        if reply.unproven:
-            self.knowing.discard(node.id)
-        else:
-            self.knowing.add(node.id)
+        self.check_held(node, reply.held)
+        self.directories[node.id] = reply.unproven
         if reply.current_term > self.term:
             deadline = self.election_deadline
             self.step_down(reply.current_term)
@@ -181,14 +221,14 @@ class Elections(LibraryFields):
             return
         if not reply.granted or reply.term != self.pre_vote_term or reply.term != self.term + 1:
             return
-        if not self._counts(node, reply.unproven):
-            return
-        self.supporters.add(node.id)
-        self.founders[node.id] = reply.unproven
-        if self._enough() and self.role != LEADER:
+        self.pre_votes[node.id] = reply.unproven
+        if self._counts(node, reply.unproven):
+            self.supporters.add(node.id)
+        if (self._enough() or self.is_unanimous(self.pre_votes)) and self.role != LEADER:
             self.campaign(transfer=False)
 
     def on_request_vote(self, node: Any, request: RequestVote) -> None:
+        self.check_held(node, request.held)
         if request.term < self.term:
             self.emit(node, VoteReply(request.term, False, self.term, self.unproven))
             return
@@ -216,20 +256,23 @@ class Elections(LibraryFields):
         # Hazard S8: each voter counts once per term.
         if vote.term != self.term or self.role != CANDIDATE or node.id in self.supporters:
             return
-        if not self._counts(node, vote.unproven):
-            return
-        if not self._founding():
+        # With the same directory as in the pre-vote, it had lost what it has lost before this election began. A new round
+        # of pre-votes discards this one.
+        if self.votes_again and vote.unproven == self.pre_votes.get(node.id):
+            self.votes_again[node.id] = vote.unproven
+        if self.is_unanimous(self.votes_again):
+            self.become_leader()
+        elif self.log.proven and self._counts(node, vote.unproven):
             self.supporters.add(node.id)
             self.receive_in_library(node, {"type": "response_vote", "term": vote.term})
-        elif vote.unproven == self.founders.get(node.id):
-            # The directory is the same as in the pre-vote, so all were blank at once between the
-            # two rounds. A new pre-vote round discards this round's founders.
-            self.supporters.add(node.id)
-            if self._enough():
-                self.become_leader()
 
     def on_timeout_now(self, node: Any, order: TimeoutNow) -> None:
-        if order.term == self.term and node == self.leader_node and self.log.proven:
+        if (
+            order.term == self.term
+            and node == self.leader_node
+            and self.log.proven
+            and not self.learner
+        ):
             self.campaign(transfer=True)
 
     def step_down(self, term: int) -> None:

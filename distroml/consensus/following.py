@@ -9,16 +9,17 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from distroml.consensus.library_fields import FOLLOWER, LEADER, LibraryFields
+from distroml.consensus.library_fields import FOLLOWER, LEADER
 from distroml.consensus.messages import Append, AppendReply, SnapshotChunk, SnapshotReply
 from distroml.consensus.proofs import nonces_in
 from distroml.consensus.raft_types import SafetyViolation
+from distroml.consensus.rollbacks import Rollbacks
 from distroml.consensus.snapshot import IncomingSnapshot, Snapshot
 
 logger = logging.getLogger(__name__)
 
 
-class Following(LibraryFields):
+class Following(Rollbacks):
     """Mixed into `hardening.HardenedRaft`."""
 
     heard_leader_at: float
@@ -50,13 +51,14 @@ class Following(LibraryFields):
             and self.role == FOLLOWER
             and min(message.commit_index, message.prev_index) <= self.commit_index
             and (log.proven or self.learner)
+            and message.held is None
             and message.prev_index >= log.anchor_index
             and log.term_at(message.prev_index) == message.prev_term
         )
         if not nothing_new:
             return None
         self._follow(node, message.term)
-        return AppendReply(message.term, True, message.prev_index + 1)
+        return AppendReply(message.term, True, message.prev_index + 1, self.unproven)
 
     def on_append(self, node: Any, message: Append) -> None:
         # Hazard S6: the library truncates after the previous entry even if the new entries match,
@@ -65,8 +67,11 @@ class Following(LibraryFields):
         if message.term < self.term:
             self._answer(node, False, self.log.last_index + 1)
             return
+        if message.held:
+            self.check_held(node, message.held.get(self.name, 0))
         self._follow(node, message.term)
-        log, anchor = self.log, self.log.anchor_index
+        self.check_agreement(node, message)
+        log, anchor, special = self.log, self.log.anchor_index, self.log.special
         entries = message.entries
         verified = message.prev_index
         if verified < anchor:
@@ -79,31 +84,35 @@ class Following(LibraryFields):
         for command, index, term in entries:
             known = log.term_at(index)
             if known is not None and known != term:
-                if index <= self.commit_index:
-                    raise SafetyViolation(f"leader {node.id} contradicts committed entry {index}")
                 log.truncate_from(index)
                 known = None
             if known is None:
                 log.append(command, index, term)
             verified = index
         self.commit_index = max(self.commit_index, min(message.commit_index, verified))
+        if log.special is not special:
+            self.follow_log()
         if self.unproven and self._shown_proven(message):
             log.set_proven()
+        if message.held:
+            self.keep_held(message.held)
         self._answer(node, True, verified + 1)
 
     def _answer(self, node: Any, accepted: bool, next_index: int) -> None:
         self.emit(node, AppendReply(self.term, accepted, next_index, self.unproven))
 
     def _shown_proven(self, message: Append) -> bool:
-        """Whether the log holds a proof of this directory. `proofs` explains why either kind is
-        enough."""
+        """Whether the log holds a proof of this directory. `proofs` explains why each kind is enough."""
         log, commit = self.log, message.commit_index
-        if self.founder_nonce(self.name) == log.nonce:
-            return True
-        if log.term_at(commit) != message.term:
-            return False  # if it matches, this leader sent that entry and verified all before it
-        committed = log.entries[1 : commit - log.anchor_index + 1]
-        return any(nonces_in(entry[0]).get(self.name) == log.nonce for entry in committed)
+        for command, index, term in log.special:
+            if nonces_in(command).get(self.name) != log.nonce:
+                continue
+            if log.term_at(index - 1) != term:
+                return True  # a leader's first entry
+            # If the term matches, this leader sent that entry and verified all before it.
+            if index <= commit and log.term_at(commit) == message.term:
+                return True
+        return False
 
     def _conflict_hint(self, previous: int) -> int:
         """Hazard L3: skips the whole conflicting term instead of one entry per round trip."""
@@ -123,11 +132,12 @@ class Following(LibraryFields):
             self._answer(node, False, self.log.last_index + 1)
             return
         self._follow(node, chunk.term)
+        self.check_agreement(node, Append(chunk.term, chunk.index, chunk.snapshot_term, 0, []))
         if chunk.index <= self.commit_index:
             self.incoming.discard()
             self._answer(node, True, self.commit_index + 1)
             return
-        snapshot = self.incoming.receive(chunk, list(self.voters))
+        snapshot = self.incoming.receive(chunk, list(self.given_voters))
         if snapshot is None or not self._install(snapshot):
             offset = self.incoming.next_offset
             reply = SnapshotReply(self.term, chunk.index, chunk.sha256, offset, self.unproven)
@@ -148,4 +158,5 @@ class Following(LibraryFields):
         else:
             self.log.reset_to(snapshot)
         self.applied_index = self.commit_index = self.compact_from = snapshot.index
+        self.follow_log()
         return True

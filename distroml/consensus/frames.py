@@ -21,10 +21,11 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 
 from distroml import levels
+from distroml.consensus.membership import FOUNDERS, Membership
 
 OLDEST_VERSION: Final = 2
 """Versions of the protocol that this node speaks; two nodes agree on the newest that both do."""
-NEWEST_VERSION: Final = 3
+NEWEST_VERSION: Final = 4
 LINK_CHANNEL: Final = 0
 NONCE_BYTES: Final = 32
 _HEADER: Final = struct.Struct(">IB")
@@ -32,9 +33,8 @@ HEADER_BYTES: Final = _HEADER.size
 MAX_HANDSHAKE_BYTES: Final = 4 * 1024
 """Before a peer is known it may send only this much."""
 
-_HELLO_OF_2: Final = 11
-"""How many items the messages had in version 2, their tags included."""
-_WELCOME_OF_2: Final = 6
+_ITEMS: Final = {2: (11, 6), 3: (13, 7)}
+"""How many items hello and welcome had in earlier versions, their tags included."""
 
 _AGREED_ON_LESS: Final = b"\0agreed\0"
 """Suffix of the nonce if the acceptor supports a newer version than the negotiated one."""
@@ -155,6 +155,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     3."""
     level: Counter = levels.FIRST
     """The newest level that it knows (`distroml.levels`)."""
+    membership: Membership | None = FOUNDERS
+    """The newest in its log; None while that is blank. Added in version 4."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -165,6 +167,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     nonce: Nonce
     proof: DigestBytes
     level: Counter = levels.FIRST
+    membership: Membership | None = FOUNDERS
 
 
 class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -179,8 +182,14 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=5):
     pass
 
 
+class Members(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """The dialer's membership has changed since its hello. From version 4 on."""
+
+    membership: Membership | None
+
+
 _Greeting = TypeVar("_Greeting", Hello, Welcome)
-LinkMessage = Hello | Welcome | Confirm | Refused | Ping
+LinkMessage = Hello | Welcome | Confirm | Refused | Ping | Members
 TagOf = Callable[[bytes, bytes], bytes]
 """The tag of the next frame of one direction, from its header and body."""
 _decoder: msgspec.msgpack.Decoder[LinkMessage] = msgspec.msgpack.Decoder(LinkMessage)
@@ -269,10 +278,11 @@ def transcript(hello: Hello, welcome: Welcome) -> bytes:
     """The bytes that both proofs cover: every field known to both sides, except the acceptor's
     proof."""
     unproved = msgspec.structs.replace(welcome, proof=b"")
-    if welcome.version > 2:
+    if welcome.version not in _ITEMS:
         return msgspec.msgpack.encode((hello, unproved))
     fields = [msgspec.to_builtins(one, builtin_types=(bytes,)) for one in (hello, unproved)]
-    return msgspec.msgpack.encode((fields[0][:_HELLO_OF_2], fields[1][:_WELCOME_OF_2]))
+    of_hello, of_welcome = _ITEMS[welcome.version]
+    return msgspec.msgpack.encode((fields[0][:of_hello], fields[1][:of_welcome]))
 
 
 def voters_digest(voters: Iterable[str]) -> bytes:
@@ -295,12 +305,12 @@ def fresh_nonce(version: int) -> bytes:
 
 
 def proved(message: _Greeting) -> _Greeting:
-    """The message, minus the fields that version 2 does not authenticate if that version was
-    negotiated."""
+    """The message, minus the fields that the negotiated version does not authenticate."""
     version = agreed_version(message) if isinstance(message, Hello) else message.version
-    if version is None or version > 2:
+    if version not in _ITEMS:
         return message
-    return msgspec.structs.replace(message, level=levels.FIRST)
+    level = levels.FIRST if version == 2 else message.level
+    return msgspec.structs.replace(message, level=level, membership=FOUNDERS)
 
 
 def about_versions(hello: Hello) -> str:

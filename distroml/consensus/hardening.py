@@ -3,7 +3,7 @@
 The library stays the Raft core: roles, terms, votes, commit rule, check-quorum. What it gets wrong is
 replaced through its private names, so the exact source is pinned by hash and checked before use.
 The overrides live here and in the parts this class is made of (`elections`, `following`,
-`replication`). Each names the hazard it closes (S = safety, L = liveness, P = performance,
+`replication`, `reconfiguration`). Each names the hazard it closes (S = safety, L = liveness, P = performance,
 X = security):
 
 ====  ===========================================================================================
@@ -17,7 +17,7 @@ S9    snapshot streams had no identity, offset or hash → `snapshot`, `on_snaps
 S10   an exception after apply applied the entry again → `_SyncObj__applyLogEntries`
 S11   forwarded commands could acknowledge the wrong one → nothing is forwarded: leader-only `submit`
 S12   "failed" commands may have happened → the state machine remembers results; proposers retry
-S13   membership changes could overlap → voters are static, such commands are refused
+S13   membership changes could overlap → `reconfiguration`; the library's own commands are refused
 S14   a code version switch could replay entries → one kind of entry, our own bytes
 S15   no linearizable read → `raft_core`
 L1    two rejections in flight overwrote each other for ever → `on_append_reply`, probe mode
@@ -36,8 +36,8 @@ X1    pickle on wire, in log and in dumps → `messages`, `_SyncObj__doApplyComm
 X2    anyone could change membership or pose as a node → `peers`, `receive`
 ====  ===========================================================================================
 
-Also: a voter whose directory was emptied has forgotten its votes and acknowledgements. It counts for
-nothing until the log proves it, except to found a cluster with all other voters: see `proofs`.
+Also: a voter whose directory was emptied or rolled back has forgotten its votes and acknowledgements. It counts for
+nothing until the log proves it, except in an election by all voters: see `proofs` and `rollbacks`.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from distroml.consensus.elections import Elections
 from distroml.consensus.following import Following
 from distroml.consensus.library import Journal, Outbox, Peer, adopt_library, ambient, syncobj
 from distroml.consensus.library_fields import LEADER
+from distroml.consensus.membership import FOUNDERS, Voter
 from distroml.consensus.messages import (
     NO_OP,
     REGULAR,
@@ -65,7 +66,7 @@ from distroml.consensus.messages import (
     VoteGranted,
     VoteReply,
 )
-from distroml.consensus.proofs import proof
+from distroml.consensus.proofs import NEW_COPY, is_copy, new_nonce, proof
 from distroml.consensus.raft_log import LogImage
 from distroml.consensus.raft_types import (
     BatchingMachine,
@@ -74,6 +75,7 @@ from distroml.consensus.raft_types import (
     UnreadableEntry,
     check_voters,
 )
+from distroml.consensus.reconfiguration import Reconfiguration
 from distroml.consensus.replication import Progress, Replication
 from distroml.consensus.snapshot import IncomingSnapshot, Snapshot
 
@@ -85,7 +87,7 @@ _COMPACT_AT_LEAST: Final = 256
 """Minimum number of applied entries between snapshots, even if the log is over its byte limit."""
 
 
-class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type: ignore[misc]
+class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # type: ignore[misc]
     """One voter or, where its name is not among the voters, a learner. Input methods change state and fill `outbox`; `turn` runs the library's tick.
 
     The caller sets `now` (through `begin`) before any input, performs `log.take_ops()` after the
@@ -104,12 +106,15 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         rng: random.Random,
         now: float,
         first_entry: Callable[[], bytes | None] = lambda: None,
+        describe: Callable[[str], Voter] = Voter,
     ) -> None:
         adopt_library()
         check_voters(voters)
         self.name, self.voters, self.settings, self.machine = name, voters, settings, machine
         self.snapshot, self.rng = snapshot, rng
-        self._first_entry = first_entry
+        self.given_voters, self.membership, self.newest_heard = voters, FOUNDERS, FOUNDERS
+        self.claim_to_vote: set[str] = set()
+        self._first_entry, self.describe = first_entry, describe
         self._announce = machine.announce if isinstance(machine, BatchingMachine) else None
         self.outbox: list[tuple[str, Message]] = []
         self.submissions: list[bytes] = []
@@ -127,8 +132,11 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         self.snapshot_error = ""
         self.refused = 0
         self.supporters: set[str] = set()
-        self.founders: dict[str, int] = {}
-        self.knowing: set[str] = set()
+        self.pre_votes: dict[str, int] = {}
+        self.votes_again: dict[str, int] = {}
+        self.directories: dict[str, int] = {}
+        self.held_at, self.held_is_new = float("-inf"), False
+        self.started_at = now
         self.pre_vote_term: int | None = None
         self.pre_vote_rounds = 0
         self.pre_vote_at = float("-inf")
@@ -154,11 +162,13 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         if snapshot is not None:
             machine.restore(snapshot.index, snapshot.blob)
             self.applied_index = self.commit_index = snapshot.index
+        self.follow_log()
         # An early pre-vote disturbs nobody, and a starting cluster has no reason to wait.
         self.election_deadline = now + (self.retry_s() if self.others else 0.0)
         self.compact_from = self.applied_index
-        if not self.learner and not self.log.proven and not self.log.nonce:
-            self.log.set_nonce(1 + rng.getrandbits(61))  # durable before this node sends anything
+        if not self.log.proven and self.log.nonce in (0, NEW_COPY):
+            # It is durable before this node sends anything.
+            self.log.set_nonce(new_nonce(rng, copy=is_copy(self.log.nonce)))
 
     # ------------------------------------------------------------------ inputs
 
@@ -171,9 +181,10 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         # Hazards S8, X2: accept messages only from other voters, and only acknowledgements from
         # learners.
         handlers = self._HANDLERS
-        if peer in self.learners:
+        if peer in self.learners and not self.may_lead(peer):
             handlers = self._HANDLERS_OF_LEARNERS
-        elif self.learner:
+        elif self.learner and not (self.membership.voters or self.newest_heard.voters):
+            # Once voters change, it may be one in the log of whoever asks.
             handlers = self._HANDLERS_ON_LEARNERS
         node = self.nodes.get(peer)
         handler = handlers.get(type(message))
@@ -205,20 +216,11 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
     def _set_learner(self, name: str, up: bool) -> None:
         """Add or remove a learner. It exists only while connected, so replication restarts with
         each connection."""
-        if self.learner:
-            return  # learners follow voters only
-        known = self.learners.pop(name, None)
-        if known is not None:
-            del self.nodes[name]
-            self.connected.discard(known)
-            for table in (self.progress, self.next_index, self.match_index, self.last_response_at):
-                table.pop(known, None)
+        if name in self.learners:
+            self.forget_node(name)
         if up:
-            node = Peer(name)
-            self.nodes[name] = self.learners[name] = node
+            node = self.learners[name] = self.add_node(name)
             self.connected.add(node)
-            self.progress[node] = Progress()
-            self.next_index[node], self.match_index[node] = self.log.last_index + 1, 0
             self.send_needed = True
 
     def turn(self) -> None:
@@ -260,9 +262,9 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self.reset_progress()
-        if founds := self._founding():
-            self.journal.no_op = proof(self.founders)
-            self.log.set_proven()
+        founds = self._founding()
+        if self.is_unanimous(self.votes_again) or not self.log.proven:
+            self._prove_electors()
         self.incoming.discard()
         self.heartbeat_at = self.now
         for node in self.learners.values():
@@ -271,6 +273,19 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         self.journal.no_op = NO_OP
         if founds and (entry := self._first_entry()) is not None:
             self.submissions.insert(0, entry)
+
+    def _prove_electors(self) -> None:
+        unproven = {name: nonce for name, nonce in self.votes_again.items() if nonce}
+        if unproven:
+            self.journal.no_op = proof(unproven)
+        self.log.set_proven()
+        copies = sorted(name for name, nonce in unproven.items() if is_copy(nonce))
+        if 2 * len(copies) > len(self.voters):
+            logger.warning(
+                "the data directories of %s are copies; the cluster goes on from the newest log, which ends at entry %d. "
+                "Whatever was written after the last of them was copied is lost",
+                ", ".join(copies), self.log.last_index,
+            )  # fmt: skip
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         # Hazards S10, L2: the index advances whatever apply does, so an entry that raises is a
@@ -319,7 +334,8 @@ class HardenedRaft(Elections, Following, Replication, syncobj.SyncObj):  # type:
         assert term is not None, "the last applied entry is in the log or is its anchor"
         try:
             blob = self.machine.snapshot()
-            self.snapshot = Snapshot.take(self.applied_index, term, list(self.voters), blob)
+            founders, membership = list(self.given_voters), self.membership_at(self.applied_index)
+            self.snapshot = Snapshot.take(self.applied_index, term, founders, blob, membership)
         except Exception as error:
             self.snapshot_failures += 1
             self.snapshot_error = f"no snapshot at entry {self.applied_index}: {error}"

@@ -6,7 +6,7 @@ for long, so the table stays small. Names are unique: a second living node of on
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from distroml.consensus.frames import Address, Hello
@@ -29,6 +29,10 @@ class LearnerTable:
 
     def __len__(self) -> int:
         return len(self._addresses)
+
+    @property
+    def addresses(self) -> Mapping[str, Address]:
+        return self._addresses
 
     def address(self, name: str) -> Address:
         """Raises KeyError for a name that is not in the table."""

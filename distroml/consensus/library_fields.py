@@ -10,6 +10,7 @@ import operator
 import random
 from typing import Any, cast
 
+from distroml.consensus.membership import Membership
 from distroml.consensus.messages import Message, VoteGranted
 from distroml.consensus.proofs import nonces_in
 from distroml.consensus.raft_log import FIRST_INDEX, RaftLog
@@ -53,6 +54,12 @@ class LibraryFields:
     # Our own fields, shared by the parts that `hardening.HardenedRaft` is made of.
     name: str
     voters: tuple[str, ...]
+    given_voters: tuple[str, ...]
+    """Those that the flags name. They vote until the log has a membership."""
+    membership: Membership
+    """The newest in the log."""
+    newest_heard: Membership
+    """The newest in any peer's log."""
     settings: RaftSettings
     machine: StateMachine
     rng: random.Random
@@ -62,10 +69,12 @@ class LibraryFields:
     """The newest snapshot, durable or about to be in this very turn."""
     learner: bool
     """This node follows and never votes."""
+    nodes: dict[str, Any]
+    """This node, the voters, and the learners that are connected."""
     others: list[Any]
     """The other voters in name order, so that a run can be repeated exactly."""
     learners: dict[str, Any]
-    """Connected learners, on a voter. They are in none of the library's sets that elect or commit."""
+    """Connected learners. They are in none of the library's sets that elect or commit."""
     outbox: list[tuple[str, Message]]
     refused: int
     """Messages that no correct peer sends, or that came from a stranger."""
@@ -79,9 +88,12 @@ class LibraryFields:
 
     @property
     def unproven(self) -> int:
-        """The directory nonce that this node adds to its replies; 0 if it is proven or a
-        learner."""
-        return 0 if self.learner or self.log.proven else self.log.nonce
+        """The directory nonce that this node adds to its replies; 0 if it is proven."""
+        return 0 if self.log.proven else self.log.nonce
+
+    def is_outdated(self) -> bool:
+        """Whether a peer's log has a newer membership than this one."""
+        return self.newest_heard.is_newer_than(self.membership)
 
     def founder_nonce(self, name: str) -> int:
         """The voter's nonce in the entry that founded the cluster; 0 where this log does not hold that entry.
@@ -118,4 +130,12 @@ class LibraryFields:
 
     def step_down(self, term: int) -> None:
         """Adopts a higher term without a vote in it (Raft, section 5.1)."""
+        raise NotImplementedError
+
+    def membership_at(self, index: int) -> Membership:
+        """The newest membership up to an entry that is not before the snapshot."""
+        raise NotImplementedError
+
+    def follow_log(self) -> None:
+        """Go by the newest membership in the log."""
         raise NotImplementedError

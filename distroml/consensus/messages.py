@@ -11,12 +11,14 @@ from typing import Annotated, Final
 
 import msgspec
 
+from distroml.consensus.membership import FOUNDERS, MEMBERS, Membership, membership_in
 from distroml.consensus.raft_types import MAX_SNAPSHOT_BYTES
+from distroml.errors import UNDECODABLE
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
-"""First byte of a log entry: the library's command types that we admit (membership and code
-version changes are its types 2 and 3; they do not exist here)."""
+"""First byte of a log entry: the library's command types that we admit, beside our own `MEMBERS`. Its changes of
+membership and of code version, types 2 and 3, do not exist here."""
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 Offset = Annotated[int, msgspec.Meta(ge=0, le=MAX_SNAPSHOT_BYTES)]
@@ -33,8 +35,9 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
     last_index: Number
     last_term: Number
     founded: Number = 0
-    """The nonce of the asked voter's directory in the entry that founded the cluster; 0 if
-    unknown."""
+    """The nonce of the asked voter's directory, if the candidate would count its vote although it is not proven; else 0."""
+    held: Number = 0
+    """The asked voter is known to have had the log up to there (`rollbacks`). The same in the next two."""
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -46,6 +49,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     unproven: Number = 0
     """The sender's directory nonce if it is unproven (see `proofs`), else 0. The same in all
     replies."""
+    held: Number = 0
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -55,6 +59,7 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=3):
     transfer: bool
     """The leader itself asked for this election, so loyalty to it is no ground to refuse."""
     founded: Number = 0
+    held: Number = 0
 
 
 class VoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -62,12 +67,14 @@ class VoteGranted(msgspec.Struct, frozen=True, array_like=True, tag=4):
     unproven: Number = 0
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class Append(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=5):
     term: Number
     prev_index: Number
     prev_term: Number
     commit_index: Number
     entries: list[Entry]
+    held: dict[str, Number] | None = None
+    """Now and then: how much of the committed log each voter has held (`rollbacks`)."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -89,6 +96,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):
     size_bytes: Offset
     offset: Offset
     data: bytes
+    membership: Membership = FOUNDERS
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=8):
@@ -136,6 +144,21 @@ class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=14):
     target: str | None
 
 
+class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, tag=15):
+    """Any node asks the leader to make `name` a voter or a learner."""
+
+    name: str
+    votes: bool
+    after: Number
+    """Index of the membership that is to change, so that a request that comes late changes no later one."""
+
+
+class ChangeRefused(msgspec.Struct, frozen=True, array_like=True, tag=16):
+    request: ChangeRequest
+    reason: str
+    for_now: bool
+
+
 Message = (
     PreVote
     | VoteReply
@@ -151,6 +174,8 @@ Message = (
     | ReadRequest
     | ReadReply
     | TransferRequest
+    | ChangeRequest
+    | ChangeRefused
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -186,5 +211,16 @@ def _check_entries(message: Append) -> None:
         if entry_index != index + 1 or not term <= entry_term <= message.term:
             raise BadMessage(f"entry {entry_index}/{entry_term} does not follow {index}/{term}")
         if command[:1] != REGULAR and command[:1] != NO_OP:
-            raise BadMessage(f"entry {entry_index} has an unknown command type {command[0]}")
+            _check_membership(command, entry_index, entry_term)
         index, term = entry_index, entry_term
+
+
+def _check_membership(command: bytes, index: int, term: int) -> None:
+    if command[:1] != MEMBERS:
+        raise BadMessage(f"entry {index} has an unknown command type {command[0]}")
+    try:
+        membership = membership_in(command)
+    except UNDECODABLE as error:
+        raise BadMessage(f"entry {index} is no membership: {error}") from error
+    if not membership.voters or (membership.index, membership.term) != (index, term):
+        raise BadMessage(f"entry {index}/{term} holds a membership that cannot stand there")

@@ -4,6 +4,9 @@ Each node dials every peer, once per lane, and sends only on connections it dial
 those it accepted. A peer is *connected* while its control lane is up in both directions. Only the
 newest connection per peer and lane counts, so frames of an old one are never delivered. Everything
 is bounded: frames, queues, handshakes, reconnect attempts per second.
+
+The peers are those that the flags name, and learners that dial. Once the voters have changed, nodes tell each other the
+membership in their logs, and dial the voters of all these (`dial_list`).
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Final
 from distroml import levels
 from distroml.consensus.authentication import LinkSecurity
 from distroml.consensus.connections import Inbound, Outbound
+from distroml.consensus.dial_list import dials_given, voter_addresses
 from distroml.consensus.frames import (
     HEADER_BYTES,
     LANE_OF,
@@ -29,10 +33,12 @@ from distroml.consensus.frames import (
     Hello,
     Lane,
     LinkLimits,
+    Members,
     hello_refusal,
     voters_digest,
 )
 from distroml.consensus.learner_table import LearnerTable
+from distroml.consensus.membership import FOUNDERS, Membership, Voter
 
 __all__ = ["Address", "Channel", "Lane", "LinkLimits", "LinkSecurity", "PeerLinks"]
 
@@ -43,6 +49,7 @@ WARN_AGAIN_S: Final = 60.0
 
 FrameHandler = Callable[[str, bytes], None]
 LinkHandler = Callable[[str, bool], None]
+MembershipHandler = Callable[[str, Membership], None]
 
 
 class PeerLinks:
@@ -67,7 +74,14 @@ class PeerLinks:
         self.listen = listen
         self._advertise = advertise
         """Address at which the peers reach this learner; None: they know this node from their settings."""
+        self._given = dict(peers)
         self.peers = {peer: address for peer, address in peers.items() if peer != name}
+        """Those that are dialed."""
+        self.membership: Membership | None = FOUNDERS
+        """The newest in this node's log; None while that is blank."""
+        self._memberships: dict[str, Membership] = {}
+        """What peers last said of theirs."""
+        self._membership_handlers: list[MembershipHandler] = []
         self._voters = b"" if advertise else voters_digest({name, *peers})
         self.limits = limits or LinkLimits()
         self.security = security or LinkSecurity()
@@ -101,6 +115,31 @@ class PeerLinks:
     def on_link(self, handler: LinkHandler) -> None:
         """`handler(peer, up)` is called in the loop when a peer's pair of connections came or went."""
         self._link_handlers.append(handler)
+
+    def on_membership(self, handler: MembershipHandler) -> None:
+        """`handler(peer, membership)` is called with what an authenticated peer says of its log, also of another epoch."""
+        self._membership_handlers.append(handler)
+
+    def follow(self, membership: Membership | None) -> None:
+        """This node's log has this membership now: tell the peers, and dial its voters."""
+        if membership == self.membership:
+            return
+        self.membership = membership
+        for (_, lane), outbound in self._outbound.items():
+            if lane is Lane.CONTROL:
+                self._tell_membership(outbound)
+        self._drop_other_epochs()
+        self._update_peers()
+
+    def voter(self, name: str) -> Voter:
+        """This node or a peer, as a membership would list it."""
+        advertised = self._advertise if name == self.name else self.learners.addresses.get(name)
+        if advertised is not None:
+            return Voter(name, str(advertised), advertised=True)
+        listed = {one.name: one for one in self.membership.voters} if self.membership else {}
+        if name in listed and (listed[name].advertised or name not in self._given):
+            return listed[name]
+        return Voter(name, str(self._given.get(name) or self.peers.get(name) or ""))
 
     def connected(self, peer: str) -> bool:
         return peer in self._up
@@ -195,6 +234,90 @@ class PeerLinks:
         self._warned[counter, peer] = (times, now if loud else warned_at)
         return self.count(counter), loud
 
+    # ------------------------------------------------------------------ memberships
+
+    def hear(self, peer: str, membership: Membership | None) -> bool:
+        if membership is None:
+            self._memberships.pop(peer, None)
+            return True
+        for handler in self._membership_handlers:
+            handler(peer, membership)
+        if membership.epoch != self._log_epoch and self.membership is not None:
+            return False
+        before, self._memberships[peer] = self._memberships.get(peer, FOUNDERS), membership
+        if membership != before or membership.epoch != self._log_epoch:
+            self._drop_other_epochs()
+            self._update_peers()
+        return peer in self._memberships
+
+    @property
+    def _log_epoch(self) -> int:
+        """A node with a blank log belongs to the latest epoch that it has heard of."""
+        if self.membership is not None:
+            return self.membership.epoch
+        return max((one.epoch for one in self._memberships.values()), default=0)
+
+    def _newest_membership(self) -> Membership:
+        return max((self.membership or FOUNDERS, *self._memberships.values()), key=Membership.order)
+
+    def _is_stranger_to(self, peer: str) -> bool:
+        """Whether this founder has to give its address: it votes no more, and the peer came later."""
+        if peer in self._given:
+            return False
+        newest = self._newest_membership()
+        return bool(newest.voters) and self.name not in newest.names
+
+    def _tell_membership(self, outbound: Outbound) -> None:
+        if outbound.version >= 4:
+            outbound.say(Members(self.membership))
+
+    def _drop_other_epochs(self) -> None:
+        epoch = self._log_epoch
+        for peer in [peer for peer, one in self._memberships.items() if one.epoch != epoch]:
+            del self._memberships[peer]
+            for table in (self._inbound, self._outbound):
+                for connection in filter(None, (table.get((peer, lane)) for lane in Lane)):
+                    connection.abort()
+
+    def _wanted_peers(self) -> dict[str, Address]:
+        dialing_in = {peer for peer, _ in self._inbound}
+        heard = {one for peer, one in self._memberships.items() if peer in dialing_in}
+        known = sorted({*heard, self.membership or FOUNDERS}, key=Membership.order)
+        all_given = dials_given(self.name, self.membership, self._up)
+        wanted = {name: at for name, at in self.peers.items() if name in dialing_in}
+        wanted |= self._given if all_given else {}
+        wanted |= voter_addresses(self._given, known)
+        wanted |= self.learners.addresses
+        wanted.pop(self.name, None)
+        return wanted
+
+    def _update_peers(self) -> None:
+        wanted = self._wanted_peers()
+        for peer in sorted(self.peers.keys() - wanted.keys()):
+            self._forget(peer)
+        for peer in sorted(wanted):
+            self._dial_at(peer, wanted[peer])
+
+    def _dial_at(self, peer: str, address: Address) -> None:
+        if self.peers.get(peer) == address:
+            return
+        is_new, self.peers[peer] = peer not in self.peers, address
+        if is_new and self._server is not None and not self._closed:
+            self._begin_to_dial(peer)
+
+    def _forget(self, peer: str) -> None:
+        if (peer, Lane.CONTROL) in self._tasks:
+            self._cease_to_dial(peer)
+        for lane in Lane:
+            # A peer that reaches us but is unreachable must reconnect, or we would never dial it again.
+            inbound = self._inbound.get((peer, lane))
+            if inbound is not None:
+                inbound.abort()
+        self._warned = {key: told for key, told in self._warned.items() if key[1] != peer}
+        self._known_levels.pop(peer, None)
+        self._memberships.pop(peer, None)
+        del self.peers[peer]
+
     # ------------------------------------------------------------------ dialing
 
     def _begin_to_dial(self, peer: str) -> None:
@@ -220,6 +343,8 @@ class PeerLinks:
             if connection is not None:
                 backoff_s = self.limits.backoff_min_s
                 self._outbound[peer, lane] = connection
+                if connection.hello.membership != self.membership:
+                    self._tell_membership(connection)
                 self._refresh(peer)
                 await asyncio.shield(connection.closed)
                 self._outbound.pop((peer, lane), None)
@@ -237,7 +362,7 @@ class PeerLinks:
         """One attempt: an established connection, or None."""
         self._epoch += 1
         address = self.peers[peer]
-        at = str(self._advertise) if self._advertise else None
+        at = self._advertise or (self._given.get(self.name) if self._is_stranger_to(peer) else None)
         hello = Hello(
             version=OLDEST_VERSION,
             cluster_id=self.cluster_id,
@@ -247,10 +372,11 @@ class PeerLinks:
             epoch=self._epoch,
             lane=lane,
             nonce=secrets.token_bytes(NONCE_BYTES),
-            learner_at=at,
+            learner_at=str(at) if at else None,
             voters=self._voters,
             newest=NEWEST_VERSION,
             level=levels.NEWEST,
+            membership=self.membership,
         )
         loop = asyncio.get_running_loop()
         connection: Outbound | None = None
@@ -281,19 +407,37 @@ class PeerLinks:
         self._pending.add(connection)
         return connection
 
-    def admit(self, connection: Inbound, hello: Hello) -> str | None:
-        lasting = frozenset(peer for peer in self.peers if peer not in self.learners)
+    def _refusal(self, hello: Hello) -> str | None:
+        theirs = hello.membership or FOUNDERS
+        has_changed = bool(theirs.voters or self._newest_membership().voters)
+        lasting = {peer for peer in self.peers if peer not in self.learners}
+        if has_changed and hello.learner_at:
+            # The flags say nothing of roles any more: whoever gives an address may come, unless its name is in use.
+            linked = self._inbound.get((hello.name, Lane.CONTROL))
+            if (
+                linked is None
+                or linked.hello is None
+                or linked.hello.incarnation == hello.incarnation
+            ):
+                lasting.discard(hello.name)
+        elif has_changed:
+            lasting = {*self.peers, *self._given, *voter_addresses({}, [theirs])}
         reason = hello_refusal(
             hello,
             name=self.name,
             cluster_id=self.cluster_id,
-            peers=lasting,
-            voters=self._voters,
+            peers=frozenset(lasting - {self.name}),
+            voters=b"" if has_changed else self._voters,
             level=self.level,
         )
-        if reason is None and hello.learner_at:
-            reason = "unknown_peer" if self._advertise else self.learners.refusal(hello)
-        if reason is not None:
+        if reason is not None or not hello.learner_at:
+            return reason
+        return (
+            "unknown_peer" if self._advertise and not has_changed else self.learners.refusal(hello)
+        )
+
+    def admit(self, connection: Inbound, hello: Hello) -> str | None:
+        if (reason := self._refusal(hello)) is not None:
             return reason
         current = self._inbound.get((hello.name, hello.lane))
         if current is None or current.hello is None:
@@ -318,6 +462,9 @@ class PeerLinks:
         self._pending.discard(connection)
         if hello.learner_at:
             self._take_in(hello)
+        elif hello.name not in self.peers:
+            known = self._given | voter_addresses(self._given, [hello.membership or FOUNDERS])
+            self._dial_at(hello.name, known[hello.name])
         self._known_levels[hello.name] = hello.level
         key = (connection.peer, connection.lane)
         older = self._inbound.get(key)
@@ -329,31 +476,28 @@ class PeerLinks:
         self._drop_links_to_older_process(connection.peer, hello.incarnation)
         for lane in Lane:
             self._nudges[connection.peer, lane].set()
+        if hello.membership and hello.membership.voters:
+            self._update_peers()
         self._refresh(connection.peer)
 
     def _take_in(self, hello: Hello) -> None:
         """Make an authenticated learner a peer, until it has been disconnected for too long."""
         if not self.learners.enter(hello, asyncio.get_running_loop().time()):
             return
-        if hello.name in self.peers:
+        address = self.learners.address(hello.name)
+        if self.peers.get(hello.name, address) != address:
             self._cease_to_dial(hello.name)
-        self.peers[hello.name] = self.learners.address(hello.name)
-        self._begin_to_dial(hello.name)
+            del self.peers[hello.name]
+        self._dial_at(hello.name, address)
 
     def _forget_learners(self, now: float) -> None:
-        for name in self.learners.forgettable(now):
-            self._cease_to_dial(name)
-            for lane in Lane:
-                # A learner that reaches us but is unreachable must reconnect, or we would never
-                # dial it again.
-                inbound = self._inbound.get((name, lane))
-                if inbound is not None:
-                    inbound.abort()
-            self._warned = {key: told for key, told in self._warned.items() if key[1] != name}
+        names = self.learners.forgettable(now)
+        for name in names:
             self.learners.forget(name)
-            self._known_levels.pop(name, None)
-            del self.peers[name]
+            self._forget(name)
             self.count("learners_forgotten")
+        if names or (self.membership and self.membership.voters):
+            self._update_peers()
 
     def _drop_links_to_older_process(self, peer: str, incarnation: int) -> None:
         for lane in Lane:

@@ -3,8 +3,9 @@
 A voter with an empty directory may have lost an earlier one. It has forgotten its votes and what it
 acknowledged, so until it is **proven** it does not count toward any commit, election, read or
 leader's quorum, except to found a cluster. Each directory has a random nonce, persisted before it
-is sent, and an unproven voter adds it to its replies. There are two proofs, both no-ops that name
-nonces:
+is sent, and an unproven node adds it to its replies. A **copy** of a proven directory, or one that
+was rolled back (`rollbacks`), gets a new nonce and is unproven too. There are three proofs, all
+no-ops that name nonces:
 
 *The founding entry* is the first of a cluster. A candidate whose log is blank needs the pre-vote
 and then the vote of every voter, each time from the same blank directories. A directory never
@@ -13,6 +14,13 @@ directories is lost at once, nothing can have been acknowledged before that inst
 still has the directory that the entry names has therefore forgotten nothing since the cluster was
 founded. It is proven by holding the entry, committed or not. Until then it votes for candidates
 that hold it.
+
+*The first entry of a leader that all voters elected* lets a cluster go on of which most directories
+are copies, as after a move. As in the founding, both rounds come from the same directories, so each
+voter had forgotten what it has forgotten before the others voted. If any voter that acknowledged an
+entry, or voted in this term, still remembers, the candidate has that entry, or is refused. So a
+voter is proven by holding this entry, too. Most directories must be proven or copies: where most are
+empty, the cluster stops.
 
 *The proof of one voter*, v, is appended by a leader after v's new directory has contacted it. v is
 proven once the leader of its term says that this entry is committed, and v has the log up to that
@@ -41,6 +49,7 @@ v has forgotten.
 
 from __future__ import annotations
 
+import random
 from typing import Final
 
 import msgspec
@@ -51,8 +60,21 @@ from distroml.errors import UNDECODABLE
 PROOF_PAUSE_S: Final = 0.5
 """Minimum time between two proofs of the same voter."""
 
+NEW_COPY: Final = 2**62
+"""In place of the nonce of a copy that has yet to draw one."""
+_FIRST_OF_COPIES: Final = 2**61 + 1
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(dict[str, Number])
+
+
+def new_nonce(rng: random.Random, *, copy: bool) -> int:
+    """The nonces of copies have a range of their own, so that others can tell them in any reply."""
+    return _FIRST_OF_COPIES + rng.getrandbits(60) if copy else 1 + rng.getrandbits(61)
+
+
+def is_copy(nonce: int) -> bool:
+    return nonce >= _FIRST_OF_COPIES
 
 
 def proof(nonces: dict[str, int]) -> bytes:

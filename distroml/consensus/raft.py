@@ -10,6 +10,7 @@ acknowledgement until it works again; a broken invariant stops the node for good
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import time
@@ -21,10 +22,13 @@ from typing import Final
 
 from distroml.consensus.disk import Disk, RealDisk
 from distroml.consensus.handover import Handover
+from distroml.consensus.membership import Membership
 from distroml.consensus.messages import BadMessage, Message, decode, encode
 from distroml.consensus.peers import Channel, PeerLinks
 from distroml.consensus.raft_core import TRANSFER_LIMIT_S, RaftCore, Turn
+from distroml.consensus.raft_log import Quarantine
 from distroml.consensus.raft_types import (
+    Diverged,
     NotLeader,
     Overloaded,
     RaftSettings,
@@ -34,7 +38,9 @@ from distroml.consensus.raft_types import (
     check_voters,
 )
 from distroml.consensus.read_barriers import ReadBarriers
+from distroml.consensus.storage import quarantine_advice
 from distroml.consensus.sync_thread import SyncThread
+from distroml.consensus.voter_changes import change_voters
 from distroml.consensus.wal import Identity
 
 logger = logging.getLogger(__name__)
@@ -54,6 +60,9 @@ STOP_LIMIT_S: Final = 5.0
 
 class RaftNode:
     """One voter of the cluster or, where its name is not among the voters, a learner.
+
+    `voters` are those that founded the cluster; the log says who votes once they have changed. `links` are started after this
+    node, which tells them what its log is.
 
     `machine` is called inside the event loop. `clock` gives monotonic seconds. All methods are to
     be called in the loop that `start` ran in.
@@ -141,12 +150,15 @@ class RaftNode:
                 clock=self._clock,
                 rng=self._rng,
                 first_entry=self._first_entry,
+                describe=self._links.voter,
             )
         except BaseException:
             await self._sync.close()
             raise
         self._links.subscribe(Channel.RAFT, self._on_frame)
         self._links.on_link(self._on_link)
+        self._links.on_membership(self._on_membership)
+        self._tell_links()
         for peer in self._links.connected_peers():  # connected while the disk was being read
             self._on_link(peer, True)
         self._wake.set()  # always run a first turn: it sets the first timer
@@ -182,8 +194,12 @@ class RaftNode:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """Names of the voters, which never change. This node may not be one of them."""
-        return self._voters
+        """Names of the voters, as of the end of this node's log. This node may not be one of them."""
+        return self._voters if self._core is None else self._core.raft.voters
+
+    @property
+    def membership(self) -> Membership:
+        return self.core.raft.membership
 
     @property
     def term(self) -> int:
@@ -231,7 +247,7 @@ class RaftNode:
             role=Role.FOLLOWER if trouble else core.role,
             term=raft.term,
             leader=self.leader,
-            voters=self._voters,
+            voters=raft.voters,
             commit_index=raft.commit_index,
             applied_index=raft.applied_index,
             last_index=raft.log.last_index,
@@ -266,7 +282,7 @@ class RaftNode:
         self._wake.set()
 
     def on_role(self, handler: Callable[[RaftStatus], None]) -> None:
-        """Calls `handler` in the loop after role, term, leader or health changed."""
+        """Calls `handler` in the loop after role, term, leader, voters or health changed."""
         self._role_handlers.append(handler)
 
     async def read_index(self, timeout_s: float) -> int:
@@ -296,6 +312,21 @@ class RaftNode:
         """
         return await self._handover.run(target, timeout_s)
 
+    async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
+        """Make a learner a voter, or a voter a learner. Any node may ask, and asking again does no harm.
+
+        Raises VotersUnchanged or ChangeNotConfirmed.
+        """
+        await change_voters(self.core, self._post, name, votes=votes, timeout_s=timeout_s)
+
+    def quarantine(self, reason: str) -> None:
+        """Stop for good, and never start with this log again."""
+
+        def diverge() -> None:
+            raise Diverged(reason)
+
+        self._post(diverge)
+
     # ------------------------------------------------------------------ inputs
 
     def _on_frame(self, peer: str, body: bytes) -> None:
@@ -322,6 +353,13 @@ class RaftNode:
     def _on_link(self, peer: str, up: bool) -> None:
         self._post(partial(self.core.set_link, peer, up))
 
+    def _on_membership(self, peer: str, membership: Membership) -> None:
+        self._post(partial(self.core.raft.hear, peer, membership))
+
+    def _tell_links(self) -> None:
+        raft = self.core.raft
+        self._links.follow(None if raft.log.blank else raft.membership)
+
     def _post(self, action: Callable[[], None], size_bytes: int = 0) -> None:
         self._inbox.append((action, size_bytes))
         self._inbox_bytes += size_bytes
@@ -334,6 +372,11 @@ class RaftNode:
             while not self._stopping.is_set():
                 await self._wait_for_work()
                 await self._turn()
+        except Diverged as error:
+            self._failure = quarantine_advice(str(error), self._directory)
+            self._reads.refuse_all()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._sync.persist([Quarantine(str(error))]), STOP_LIMIT_S)
         except Exception as error:
             # Crash-only: what is on disk is consistent, what is in memory no longer is.
             logger.exception("raft node %s stops", self.name)
@@ -362,8 +405,10 @@ class RaftNode:
         self.counters["pre_vote_rounds"] = core.raft.pre_vote_rounds
         self.counters["snapshots_failed"] = core.raft.snapshot_failures
         self._release(turn.early)
-        if turn.disk and not await self._sync.persist(turn.disk):
-            return  # stopped before the turn was durable, so send nothing
+        if turn.disk:
+            if not await self._sync.persist(turn.disk):
+                return  # stopped before the turn was durable, so send nothing
+            self._tell_links()
         self._release(turn.messages)
         self._schedule(turn)
         self._reads.confirm(turn.reads, self.leader)
@@ -406,7 +451,7 @@ class RaftNode:
             logger.info("%s: %s", self.name, awaits or "this voter takes part in elections")
         trouble = self.trouble
         role = Role.FOLLOWER if trouble or self._core is None else self._core.role
-        facts = (role, self.term, self.leader, not trouble)
+        facts = (role, self.term, self.leader, self.voters, not trouble, self._failure)
         if facts == self._published:
             return
         self._published = facts

@@ -5,7 +5,7 @@ the caller sends `Turn.early`, performs `Turn.disk` in order, and sends `Turn.me
 be given between `finish_turn` and the end of the disk operations. `raft.py` drives this with sockets and a
 sync thread; so do the simulator's processes, with a virtual clock, modelled sockets and disks.
 
-Added to the library here: linearizable reads (ReadIndex) and leadership transfer.
+Added to the library here: linearizable reads (ReadIndex), leadership transfer, and requests to change the voters.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ import msgspec
 
 from distroml.consensus.hardening import HardenedRaft
 from distroml.consensus.library_fields import CANDIDATE, FOLLOWER, LEADER
+from distroml.consensus.membership import MEMBERS, Voter
 from distroml.consensus.messages import (
     Append,
     AppendReply,
+    ChangeRefused,
+    ChangeRequest,
     Message,
     ReadEcho,
     ReadProbe,
@@ -44,7 +47,15 @@ MAX_READS: Final = 4_096
 TRANSFER_LIMIT_S: Final = 2.0
 """A transfer is abandoned if the successor has not taken over in this time; no entries are accepted
 meanwhile."""
-_ANSWERED_HERE: Final = (ReadProbe, ReadEcho, ReadRequest, ReadReply, TransferRequest)
+_ANSWERED_HERE: Final = (
+    ReadProbe,
+    ReadEcho,
+    ReadRequest,
+    ReadReply,
+    TransferRequest,
+    ChangeRequest,
+    ChangeRefused,
+)
 """Messages that the library knows nothing of."""
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 
@@ -80,10 +91,12 @@ def only_entries(disk: list[DiskOp]) -> bool:
     An append promises that its sender leads its term; that has been on disk since the vote. It does
     not promise that the leader has the entries: those count for the commit in a later turn only,
     and no turn begins before this one is durable. A leader that crashes in between never leads this
-    term again, so nobody else's entry can take their place in it.
+    term again, so nobody else's entry can take their place in it. A membership is on the leader's disk first, though: an
+    only voter relies on knowing all that it made (`reconfiguration.hear`).
     """
     return bool(disk) and all(
-        isinstance(op, AppendRecords) and all(isinstance(one, EntryRecord) for one in op.records)
+        isinstance(op, AppendRecords)
+        and all(isinstance(one, EntryRecord) and one.command[:1] != MEMBERS for one in op.records)
         for op in disk
     )
 
@@ -100,6 +113,7 @@ class RaftCore:
         clock: Callable[[], float],
         rng: random.Random,
         first_entry: Callable[[], bytes | None] = lambda: None,
+        describe: Callable[[str], Voter] = Voter,
     ) -> None:
         self._clock = clock
         self._settings = settings
@@ -113,8 +127,10 @@ class RaftCore:
             rng=rng,
             now=clock(),
             first_entry=first_entry,
+            describe=describe,
         )
         self.name = name
+        self.refusal_handlers: list[Callable[[ChangeRefused], None]] = []
         self._nonce = 0
         self._reads: list[_Read] = []
         self._echoes: dict[str, int] = {}
@@ -157,9 +173,14 @@ class RaftCore:
                 known = peer in self.raft.nodes
                 if known and self.raft.role == LEADER and not self.handing_over:
                     self.transfer(target)
+            case ChangeRequest():
+                if peer in self.raft.nodes and (refused := self._change_voters(message)):
+                    self.raft.emit(self.raft.nodes[peer], refused)
+            case ChangeRefused():
+                self._tell_refused(message)
             case _:
-                asks = peer in self.raft.learners and isinstance(message, ReadRequest)
-                if peer == self.name or not (asks or peer in self.raft.voters):
+                may_say = isinstance(message, ReadRequest) or self.raft.may_lead(peer)
+                if peer == self.name or peer not in self.raft.nodes or not may_say:
                     self.raft.refused += 1
                     return
                 self._receive_read(peer, message)
@@ -244,6 +265,23 @@ class RaftCore:
 
     def cancel_transfer(self) -> None:
         self._successor = None
+
+    def request_change(self, request: ChangeRequest) -> None:
+        """Asks the leader once. A refusal goes to the `refusal_handlers`; the change itself shows in the log."""
+        if self.raft.role != LEADER:
+            if self.raft.leader_node is not None:
+                self.raft.emit(self.raft.leader_node, request)
+        elif refused := self._change_voters(request):
+            self._tell_refused(refused)
+
+    def _change_voters(self, request: ChangeRequest) -> ChangeRefused | None:
+        if self.handing_over:
+            return None
+        return self.raft.change_voters(request, hand_over=lambda: self.transfer(None))
+
+    def _tell_refused(self, refused: ChangeRefused) -> None:
+        for handler in self.refusal_handlers:
+            handler(refused)
 
     # ------------------------------------------------------------------ the turn
 

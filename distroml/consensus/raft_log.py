@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from distroml.consensus.messages import NO_OP, Entry, Number
+from distroml.consensus.messages import NO_OP, REGULAR, Entry, Number
 from distroml.consensus.raft_types import SafetyViolation, StorageCorrupt
 from distroml.consensus.snapshot import Snapshot
 
@@ -46,10 +46,12 @@ class ProvenRecord(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """This voter has lost no state, or has recovered all that it lost (see `proofs`)."""
 
 
-class NonceRecord(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class NonceRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=6):
     """Distinguishes this data directory from all others that this voter ever had."""
 
     nonce: Number
+    held: dict[str, Number] = {}
+    """`LogImage.held`. It has no record of its own since older versions skip further fields, but not unknown records."""
 
 
 Record = EntryRecord | TermRecord | TruncateRecord | AnchorRecord | ProvenRecord | NonceRecord
@@ -64,6 +66,8 @@ class LogImage(msgspec.Struct):
     proven: bool
     nonce: int = 0
     """0 until the directory has one; those that are proven need none."""
+    held: dict[str, int] = {}
+    """By voter, this one included: how much of the committed log it is known to have had (`rollbacks`)."""
 
     @property
     def anchor_index(self) -> int:
@@ -78,7 +82,9 @@ class LogImage(msgspec.Struct):
         return self.entries[-1][2]
 
     def copy(self) -> LogImage:
-        return LogImage(list(self.entries), self.term, self.vote, self.proven, self.nonce)
+        return LogImage(
+            list(self.entries), self.term, self.vote, self.proven, self.nonce, self.held
+        )
 
 
 def blank_image() -> LogImage:
@@ -91,8 +97,8 @@ def image_records(image: LogImage) -> list[Record]:
     records: list[Record] = [AnchorRecord(anchor[1], anchor[2]), TermRecord(image.term, image.vote)]
     if image.proven:
         records.append(ProvenRecord())
-    if image.nonce:
-        records.append(NonceRecord(image.nonce))
+    if image.nonce or image.held:
+        records.append(NonceRecord(image.nonce, image.held))
     records.extend(EntryRecord(*entry) for entry in image.entries[1:])
     return records
 
@@ -121,7 +127,7 @@ def apply_record(image: LogImage, record: Record) -> None:
         case ProvenRecord():
             image.proven = True
         case NonceRecord():
-            image.nonce = record.nonce
+            image.nonce, image.held = record.nonce, record.held
 
 
 class AppendRecords(msgspec.Struct, frozen=True):
@@ -142,7 +148,13 @@ class RewriteLog(msgspec.Struct, frozen=True):
     image: LogImage
 
 
-DiskOp = AppendRecords | StoreSnapshot | RewriteLog
+class Quarantine(msgspec.Struct, frozen=True):
+    """Mark the log, so that no node starts with it again."""
+
+    reason: str
+
+
+DiskOp = AppendRecords | StoreSnapshot | RewriteLog | Quarantine
 
 
 class RaftLog:
@@ -153,6 +165,10 @@ class RaftLog:
         self._ops: list[DiskOp] = []
         self._pending: list[Record] = []
         self.payload_bytes = sum(len(entry[0]) for entry in image.entries)
+        self.special: tuple[Entry, ...] = tuple(
+            entry for entry in image.entries if entry[0] != NO_OP and entry[0][:1] != REGULAR
+        )
+        """The proofs and memberships among the entries."""
 
     @property
     def entries(self) -> list[Entry]:
@@ -187,6 +203,10 @@ class RaftLog:
         return self._image.nonce
 
     @property
+    def held(self) -> dict[str, int]:
+        return self._image.held
+
+    @property
     def blank(self) -> bool:
         """Nothing was ever appended, and no snapshot stands behind the anchor."""
         return self.last_index == FIRST_INDEX
@@ -217,6 +237,8 @@ class RaftLog:
         self._image.entries.append((command, index, term))
         self.payload_bytes += len(command)
         self._pending.append(EntryRecord(command, index, term))
+        if command[:1] != REGULAR and command != NO_OP:
+            self.special += ((command, index, term),)
 
     def truncate_from(self, index: int) -> None:
         """Removes the entry `index` and all after it."""
@@ -228,6 +250,7 @@ class RaftLog:
             del self._image.entries[position:]
             self.payload_bytes -= sum(len(entry[0]) for entry in removed)
             self._pending.append(TruncateRecord(index))
+            self.special = tuple(entry for entry in self.special if entry[1] < index)
 
     def set_term(self, term: int, vote: str | None) -> None:
         if term < self.term:
@@ -244,7 +267,17 @@ class RaftLog:
 
     def set_nonce(self, nonce: int) -> None:
         self._image.nonce = nonce
-        self._pending.append(NonceRecord(nonce))
+        self._pending.append(NonceRecord(nonce, self.held))
+
+    def set_held(self, held: dict[str, int]) -> None:
+        self._image.held = held
+        self._pending.append(NonceRecord(self.nonce, held))
+
+    def disprove(self, nonce: int) -> None:
+        """The directory has forgotten something, and is another one from now on."""
+        self._image.proven, self._image.nonce = False, nonce
+        self._flush_pending()
+        self._ops.append(RewriteLog(self._image.copy()))
 
     def compact(self, snapshot: Snapshot, anchor_index: int) -> None:
         """Drops the entries below `anchor_index`, once `snapshot` (which covers them) is durable."""
@@ -264,6 +297,7 @@ class RaftLog:
         self._replace(snapshot)
 
     def _replace(self, snapshot: Snapshot) -> None:
+        self.special = tuple(e for e in self.special if self.anchor_index < e[1] <= self.last_index)
         self._flush_pending()
         self._ops.append(StoreSnapshot(snapshot))
         self._ops.append(RewriteLog(self._image.copy()))

@@ -69,6 +69,18 @@ class SafetyViolation(ConsensusError):
     """An invariant of Raft does not hold; the node stops rather than acknowledge anything more."""
 
 
+class Diverged(SafetyViolation):
+    """This node's log or state is not the cluster's; it stops, and does not start again with that log."""
+
+
+class VotersUnchanged(ConsensusError):
+    """The leader refuses a change of voters."""
+
+
+class ChangeNotConfirmed(ConsensusError):
+    """A change of voters was not seen committed in time; it may still be."""
+
+
 class Role(enum.StrEnum):
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -92,6 +104,9 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Mean pause between two rounds of pre-votes while no leader is known."""
     link_loss_election_s: float = 0.1
     """After the leader's connection broke, pre-votes start within this time at random."""
+    alone_wait_s: float = 0.0
+    """How long an only voter with an empty or copied directory waits before it leads. Its cluster may have grown, and then
+    the others dial it meanwhile."""
     compaction_entries: int = 10_000
     """Applied entries since the last snapshot that trigger the next one."""
     compaction_bytes: int = 64 * 1024 * 1024
@@ -159,7 +174,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_sync_ms: float = 0.0
     """Duration of the last group write + fdatasync."""
     proven: bool = False
-    """False while this voter's new data directory counts for nothing (see `proofs`)."""
+    """False while this voter's new or copied data directory counts for nothing (see `proofs`)."""
     awaits: str = ""
     """What must happen before this voter may take part in elections; empty if it already may."""
     healthy: bool
@@ -192,7 +207,7 @@ class BatchingMachine(Protocol):
 
 
 def check_voters(voters: tuple[str, ...]) -> None:
-    """Raises ValueError unless `voters` is a usable, static voter set."""
+    """Raises ValueError unless `voters` is a usable voter set."""
     if not 1 <= len(voters) <= MAX_VOTERS:
         raise ValueError(f"{len(voters)} voters given; a cluster has 1 to {MAX_VOTERS}")
     if len(set(voters)) != len(voters):

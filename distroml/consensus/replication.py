@@ -9,10 +9,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from distroml.consensus.library_fields import LEADER, LibraryFields
+from msgspec.structs import replace
+
+from distroml.consensus.library_fields import LEADER
 from distroml.consensus.messages import Append, AppendReply, SnapshotReply
-from distroml.consensus.proofs import PROOF_PAUSE_S, proof
+from distroml.consensus.proofs import PROOF_PAUSE_S, nonces_in, proof
 from distroml.consensus.raft_log import FIRST_INDEX
+from distroml.consensus.rollbacks import HELD_PAUSE_S, Rollbacks
 from distroml.consensus.snapshot import OutgoingSnapshot
 
 _MESSAGES_PER_ROUND = 8
@@ -31,6 +34,7 @@ class Progress:
         "sent_commit",
         "transfer",
         "unproven",
+        "wants_vote",
     )
 
     def __init__(self) -> None:
@@ -46,6 +50,8 @@ class Progress:
         self.proof_index = 0
         """Index of the newest proof of that nonce; 0 if there is none."""
         self.proof_at = float("-inf")
+        self.wants_vote = False
+        """A learner that is to become a voter, and is proven for that."""
 
     def lose_contact(self, now: float) -> None:
         self.match = 0
@@ -56,13 +62,17 @@ class Progress:
             self.transfer.rewind(now)
 
 
-class Replication(LibraryFields):
+class Replication(Rollbacks):
     """Overrides of the library's leader side; mixed into `hardening.HardenedRaft`."""
 
     progress: dict[Any, Progress]
     send_needed: bool
     appends: dict[tuple[int, int], Append]
     """Messages of this round by (first index, limit): followers in step share them, encoded once."""
+    held_at: float
+    """When this leader last looked whether the table of `rollbacks` has changed."""
+    held_is_new: bool
+    """The appends of this round carry it."""
 
     def reset_progress(self) -> None:
         self.progress = {node: Progress() for node in self.followers_in_order()}
@@ -86,9 +96,16 @@ class Replication(LibraryFields):
             self.heartbeat_at = self.now + self.settings.heartbeat_s
         self.send_needed = False
         self.appends.clear()
-        for node in self.followers_in_order():
+        self.held_is_new = due and self.now >= self.held_at + HELD_PAUSE_S and self._renew_held()
+        is_changing = self.membership.index > self.commit_index  # see `reconfiguration`
+        for node in self.others if is_changing else self.followers_in_order():
             if node in self.connected:
                 self._send_to(node, due)
+
+    def _renew_held(self) -> bool:
+        self.held_at = self.now
+        matches = {node.id: self.progress[node].match for node in self.others}
+        return bool(matches) and self.keep_held(matches)
 
     def _send_to(self, node: Any, due: bool) -> None:
         progress = self.progress[node]
@@ -126,6 +143,8 @@ class Replication(LibraryFields):
             append = Append(self.term, first - 1, previous_term, self.commit_index, entries)
             self.appends[first, limit] = append
         progress.sent_commit = self.commit_index
+        if (self.held_is_new or progress.probing) and node in self.peers and self.log.held:
+            append = replace(append, held=self.log.held)
         self.emit(node, append)
         return first + len(append.entries)
 
@@ -166,13 +185,17 @@ class Replication(LibraryFields):
             and reply.term == self.term
             and self.role == LEADER
             and not self.progress[node].probing
-            and reply.unproven == self.progress[node].unproven == 0
+            and reply.unproven == self.progress[node].unproven
+            and not (reply.unproven and self._needs_proof(node))
             and reply.next_index - 1 <= self.progress[node].match
             and self.next_index[node] > self.log.last_index
         )
         if nothing_new:
             self.last_response_at[node] = self.now
         return nothing_new
+
+    def _needs_proof(self, node: Any) -> bool:
+        return node in self.peers or self.progress[node].wants_vote
 
     def _answers_this_term(self, node: Any, reply: AppendReply | SnapshotReply) -> bool:
         # Hazard S7: an acknowledgement counts only in the term it was given in (Raft, section 5.3).
@@ -189,21 +212,22 @@ class Replication(LibraryFields):
 
     def _note_directory(self, node: Any, nonce: int) -> None:
         progress = self.progress[node]
-        if node not in self.peers or nonce == progress.unproven:
+        if nonce == progress.unproven:
             return
         # The directory has changed or has just been proven: only acknowledgements from now on
         # count.
         progress.unproven = nonce
         progress.match = self.match_index[node] = 0
-        founder = nonce and nonce == self.founder_nonce(node.id)
-        progress.proof_index = FIRST_INDEX + 1 if founder else 0
+        proofs = (at for one, at, _ in self.log.special if nonces_in(one).get(node.id) == nonce)
+        progress.proof_index = max(proofs, default=0)
 
     def _prove(self, node: Any) -> None:
         """Append a proof for an unproven voter. Another is appended only if the voter got past the
         first without seeing it committed, for example because it arrived inside a snapshot."""
         progress = self.progress[node]
         seen = min(progress.match, self.commit_index) >= progress.proof_index
-        if progress.unproven and seen and self.now >= progress.proof_at + PROOF_PAUSE_S:
+        is_due = self._needs_proof(node) and self.now >= progress.proof_at + PROOF_PAUSE_S
+        if progress.unproven and seen and is_due:
             progress.proof_index = self.log.last_index + 1
             progress.proof_at = self.now
             self.log.append(proof({node.id: progress.unproven}), progress.proof_index, self.term)

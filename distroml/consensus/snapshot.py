@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from distroml.consensus.membership import FOUNDERS, Membership
 from distroml.consensus.messages import SnapshotChunk
 from distroml.consensus.raft_types import MAX_SNAPSHOT_BYTES, StorageCorrupt
 from distroml.errors import UNDECODABLE
@@ -29,31 +30,40 @@ ABANDONED_S: Final = 5.0
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """The state after entry `index`. `voters` is the static configuration it was taken under."""
+    """The state after entry `index`. `voters` are those that the node's flags named, `membership` is that of the log there."""
 
     index: int
     term: int
     voters: list[str]
     sha256: bytes
     blob: bytes
+    membership: Membership = FOUNDERS
 
     @classmethod
-    def take(cls, index: int, term: int, voters: list[str], blob: bytes) -> Snapshot:
+    def take(
+        cls,
+        index: int,
+        term: int,
+        voters: list[str],
+        blob: bytes,
+        membership: Membership = FOUNDERS,
+    ) -> Snapshot:
         if len(blob) > MAX_SNAPSHOT_BYTES:
             raise ValueError(
                 f"the state machine's snapshot has {len(blob)} bytes; "
                 f"the limit is {MAX_SNAPSHOT_BYTES} bytes"
             )
-        return cls(index, term, voters, hashlib.sha256(blob).digest(), blob)
+        return cls(index, term, voters, hashlib.sha256(blob).digest(), blob, membership)
 
 
-class _Header(msgspec.Struct, frozen=True):
+class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int
     index: int
     term: int
     voters: list[str]
     sha256: bytes
     size_bytes: int
+    membership: Membership = FOUNDERS
 
 
 def encode_file(snapshot: Snapshot) -> bytes:
@@ -65,6 +75,7 @@ def encode_file(snapshot: Snapshot) -> bytes:
             snapshot.voters,
             snapshot.sha256,
             len(snapshot.blob),
+            snapshot.membership,
         )
     )
     lengths = _LENGTHS.pack(len(header), zlib.crc32(header))
@@ -89,7 +100,9 @@ def decode_file(content: bytes, where: str) -> Snapshot:
     blob = content[prefix + length :]
     if len(blob) != header.size_bytes or hashlib.sha256(blob).digest() != header.sha256:
         raise StorageCorrupt(f"{where} is damaged: its content does not have the recorded hash")
-    return Snapshot(header.index, header.term, header.voters, header.sha256, blob)
+    return Snapshot(
+        header.index, header.term, header.voters, header.sha256, blob, header.membership
+    )
 
 
 class OutgoingSnapshot:
@@ -159,6 +172,7 @@ class OutgoingSnapshot:
             size_bytes=len(self.snapshot.blob),
             offset=offset,
             data=data,
+            membership=self.snapshot.membership,
         )
 
 
@@ -185,7 +199,9 @@ class IncomingSnapshot:
         if hashlib.sha256(blob).digest() != chunk.sha256:
             self.refused += 1
             return None
-        return Snapshot(chunk.index, chunk.snapshot_term, voters, chunk.sha256, blob)
+        return Snapshot(
+            chunk.index, chunk.snapshot_term, voters, chunk.sha256, blob, chunk.membership
+        )
 
     @property
     def next_offset(self) -> int:

@@ -6,6 +6,7 @@ the operations of one turn in order. Everything here blocks and runs in the node
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,22 +15,28 @@ from typing import Final
 import msgspec
 
 from distroml.consensus.disk import Disk, write_atomically
+from distroml.consensus.membership import MEMBERS
 from distroml.consensus.messages import NO_OP
-from distroml.consensus.proofs import nonces_in
+from distroml.consensus.proofs import NEW_COPY, is_copy, nonces_in
 from distroml.consensus.raft_log import (
     FIRST_INDEX,
     AppendRecords,
     DiskOp,
     LogImage,
+    Quarantine,
     RewriteLog,
     StoreSnapshot,
     blank_image,
 )
 from distroml.consensus.raft_types import StorageCorrupt, StorageInUse
 from distroml.consensus.snapshot import Snapshot, decode_file, encode_file
-from distroml.consensus.wal import Identity, Wal, refuse_other_voters
+from distroml.consensus.wal import Identity, Wal
 
 LOCK_WAIT_S: Final = 2.0
+COPIED: Final = "copied"
+"""A file of this name says that the directory is a copy or was rolled back, where that cannot be seen."""
+QUARANTINED: Final = "quarantined"
+"""A file of this name says why no node may start with this log."""
 
 
 class Recovered(msgspec.Struct):
@@ -62,6 +69,8 @@ class Storage:
                 self._wal.rewrite(op.image)
                 # Only now does nothing need the older snapshots: the old log may have begun there.
                 self._remove_snapshots_below(op.image)
+            case Quarantine():
+                write_atomically(self._disk, self._directory / QUARANTINED, op.reason.encode())
 
     def close(self) -> None:
         self._wal.close()
@@ -101,6 +110,7 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
 
     Raises StorageCorrupt if the content cannot be trusted, StorageInUse, or any OSError.
     """
+    _finish_replacing(directory, disk)
     disk.make_directory(directory)
     disk.sync_directory(directory.parent)
     lock = _lock(directory, disk)
@@ -114,6 +124,61 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
         disk.close(lock)
         raise
     return Storage(directory, wal, disk, lock), recovered
+
+
+def inspect_storage(
+    directory: Path, identity: Identity, disk: Disk
+) -> tuple[LogImage, Snapshot | None, tuple[str, ...]]:
+    """Log, snapshot and founders of a node that does not run. Raises like `open_storage`, also if there is no log."""
+    _finish_replacing(directory, disk)
+    lock = _lock(directory, disk)
+    try:
+        wal = Wal(directory, identity, disk)
+        opened, snapshot = wal.open(), _newest_snapshot(directory, disk, [])
+    finally:
+        disk.close(lock)
+    if opened is None:
+        raise StorageCorrupt(f"{directory} has no log")
+    return join(opened[0], snapshot, str(directory)), snapshot, wal.found_voters
+
+
+def replace_storage(
+    directory: Path, identity: Identity, disk: Disk, image: LogImage, snapshot: Snapshot
+) -> None:
+    """Put another log in the directory's place, whole or not at all. Nobody may use the directory meanwhile."""
+    _finish_replacing(directory, disk)
+    building = directory.with_name(f"{directory.name}.tmp")
+    shutil.rmtree(building, ignore_errors=True)
+    storage, _ = open_storage(building, identity, disk)
+    try:
+        storage.perform(StoreSnapshot(snapshot))
+        storage.perform(RewriteLog(image))
+    finally:
+        storage.close()
+    disk.replace(
+        building, directory.with_name(f"{directory.name}-from-{snapshot.membership.epoch}")
+    )
+    disk.sync_directory(directory.parent)
+    _finish_replacing(directory, disk)
+
+
+def _finish_replacing(directory: Path, disk: Disk) -> None:
+    disk.make_directory(directory.parent)
+    names = disk.names(directory.parent)
+    for name in names:
+        epoch = name.removeprefix(f"{directory.name}-from-")
+        if epoch != name and epoch.isdecimal():
+            if directory.name in names:
+                disk.replace(directory, directory.with_name(f"{directory.name}-before-{epoch}"))
+            disk.replace(directory.with_name(name), directory)
+            disk.sync_directory(directory.parent)
+
+
+def quarantine_advice(reason: str, directory: Path) -> str:
+    return (
+        f"{reason} To go on with the others, move {directory} away and start this node again: it keeps its other files, "
+        "and gets the log from them. Keep that directory until you know that nothing in it is needed"
+    )
 
 
 def _lock(directory: Path, disk: Disk) -> int:
@@ -133,7 +198,11 @@ def _lock(directory: Path, disk: Disk) -> int:
 
 def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     notes: list[str] = []
-    for name in disk.names(directory):
+    names = disk.names(directory)
+    if QUARANTINED in names:
+        reason = disk.read(directory / QUARANTINED).decode(errors="replace")
+        raise StorageCorrupt(quarantine_advice(reason, directory))
+    for name in names:
         if name.endswith(".snap.tmp"):
             disk.remove(directory / name)
     opened = wal.open()
@@ -150,12 +219,42 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     image, cut_bytes = opened
     if cut_bytes:
         notes.append(f"cut {cut_bytes} bytes of an unfinished write off the end of the log")
-    refuse_other_voters(_voters_then(image, snapshot), wal.identity, str(directory))
+    if not _has_membership(image, snapshot):
+        recorded = wal.found_voters or _voters_then(image, snapshot)
+        refuse_other_voters(recorded, wal.identity, str(directory))
+    if wal.found_copy or COPIED in names:
+        notes.append("it is a copy, so it counts for nothing until it has caught up")
+        # Also an unproven one needs another nonce: the log may have proven the original since.
+        image.nonce = NEW_COPY if image.proven or is_copy(image.nonce) else 0
+        image.proven = False
     joined = join(image, snapshot, str(directory))
     if joined is not image:
         notes.append(f"the log starts anew at snapshot {joined.anchor_index}")
     wal.rewrite(joined)
+    if COPIED in names:
+        disk.remove(directory / COPIED)
     return Recovered(joined, snapshot, notes)
+
+
+def _has_membership(image: LogImage, snapshot: Snapshot | None) -> bool:
+    if snapshot is not None and snapshot.membership.voters:
+        return True
+    return any(command[:1] == MEMBERS for command, _, _ in image.entries)
+
+
+def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str) -> None:
+    """Raise StorageCorrupt if a voter's log was written under other founders. A log that records none always passes.
+
+    Majorities of two voter sets need not overlap: each could elect a leader and acknowledge without
+    the other.
+    """
+    before, now = sorted(recorded), list(identity.voters)
+    if before and now and before != now:
+        raise StorageCorrupt(
+            f"{where} is of a cluster with the voters {', '.join(before)}, but this node was given the "
+            f"voters {', '.join(now)}. List the former in --peers again. Further hosts join as learners "
+            "(--join); 'distroml voter add' and 'distroml voter remove' change the voters"
+        )
 
 
 def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
@@ -193,6 +292,7 @@ def join(image: LogImage, snapshot: Snapshot | None, where: str) -> LogImage:
         vote=image.vote if image.term >= snapshot.term else None,
         proven=image.proven,
         nonce=image.nonce,
+        held=image.held,
     )
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 import os
 import struct
 import zlib
-from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -66,6 +66,8 @@ class _Header(msgspec.Struct, frozen=True):
     identity: Identity
     number: int
     salt: Annotated[int, msgspec.Meta(ge=0)]
+    fingerprint: str = ""
+    """Of the file that it was written to, so that a copy is noticed; empty from an older version."""
 
 
 class Replayed(msgspec.Struct):
@@ -75,6 +77,8 @@ class Replayed(msgspec.Struct):
     """Length of the valid part of the segment."""
     cut_bytes: int
     """Length of the unfinished write after it."""
+    voters: tuple[str, ...]
+    fingerprint: str
 
 
 def segment_name(number: int) -> str:
@@ -96,9 +100,11 @@ def encode_batch(salt: int, sequence: int, records: list[Record]) -> bytes:
     return _BATCH.pack(_BATCH_MAGIC, sequence, len(payload), checksum) + payload
 
 
-def encode_segment(identity: Identity, number: int, salt: int, image: LogImage) -> bytes:
+def encode_segment(
+    identity: Identity, number: int, salt: int, image: LogImage, fingerprint: str = ""
+) -> bytes:
     """A whole new segment whose first batch rebuilds `image`."""
-    header = _encoder.encode(_Header(FORMAT, identity, number, salt))
+    header = _encoder.encode(_Header(FORMAT, identity, number, salt, fingerprint))
     lengths = _HEADER_LENGTHS.pack(len(header), zlib.crc32(header))
     return b"".join((_MAGIC, lengths, header, encode_batch(salt, 0, image_records(image))))
 
@@ -115,7 +121,6 @@ def replay(content: bytes, where: str, identity: Identity) -> Replayed:
             f"{where} belongs to node {owner.name!r} of cluster {owner.cluster_id!r}, not to node "
             f"{identity.name!r} of cluster {identity.cluster_id!r}; give each node its own data directory"
         )
-    refuse_other_voters(owner.voters, identity, where)
     image, offset, sequence = blank_image(), start, 0
     while (batch := _batch_at(content, offset, header.salt, sequence)) is not None:
         payload, end = batch
@@ -133,24 +138,9 @@ def replay(content: bytes, where: str, identity: Identity) -> Replayed:
     later = _later_batch(content, offset + 1, header.salt, sequence)
     if later is not None:
         raise _damage(where, offset, f"batch {sequence} is damaged, {later}")
-    return Replayed(image, sequence, offset, len(content) - offset)
-
-
-def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str) -> None:
-    """Raise StorageCorrupt if a voter's log was written under another voter set. A log that records
-    none always passes.
-
-    Majorities of two voter sets need not overlap: each could elect a leader and acknowledge without
-    the other.
-    """
-    before, now = sorted(recorded), list(identity.voters)
-    if before and now and before != now:
-        raise StorageCorrupt(
-            f"{where} is of a cluster with the voters {', '.join(before)}, but this node was given the "
-            f"voters {', '.join(now)}. The voters of a cluster are fixed when it is founded: list the "
-            "former in --peers again. Further hosts join as learners (--join); for other voters, found "
-            "a cluster with empty data directories under another --cluster-id"
-        )
+    return Replayed(
+        image, sequence, offset, len(content) - offset, owner.voters, header.fingerprint
+    )
 
 
 def _damage(where: str, offset: int, what: str) -> StorageCorrupt:
@@ -228,6 +218,10 @@ class Wal:
         self._good_bytes = 0
         self._descriptor: int | None = None
         self._clean = True
+        self.found_voters: tuple[str, ...] = ()
+        """`Identity.voters` of the segment that was opened."""
+        self.found_copy = False
+        """That segment is another file than the one that it was written to."""
 
     def open(self) -> tuple[LogImage, int] | None:
         """Replays the newest segment: (image, bytes of an unfinished write), or None if there is none.
@@ -241,6 +235,8 @@ class Wal:
         self._number = found[-1]
         path = self._path
         replayed = replay(self._disk.read(path), str(path), self.identity)
+        self.found_voters = replayed.voters
+        self.found_copy = replayed.fingerprint not in ("", self._disk.fingerprint(path))
         return replayed.image, replayed.cut_bytes
 
     def append(self, records: list[Record]) -> None:
@@ -260,11 +256,11 @@ class Wal:
         """Replaces the log by `image` in a new segment. After an OSError the old one still holds."""
         number = self._number + 1
         salt = int.from_bytes(os.urandom(8), "little")
-        content = encode_segment(self.identity, number, salt, image)
-        write_atomically(self._disk, self._directory / segment_name(number), content)
+        content = partial(encode_segment, self.identity, number, salt, image)
+        size_bytes = write_atomically(self._disk, self._directory / segment_name(number), content)
         self._close_descriptor()
         self._number, self._salt, self._sequence = number, salt, 1
-        self._good_bytes, self._clean = len(content), True
+        self._good_bytes, self._clean = size_bytes, True
         self._remove_older()
 
     def close(self) -> None:

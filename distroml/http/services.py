@@ -347,6 +347,19 @@ class Services(Protocol):
         """
         ...
 
+    async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
+        """Make a node a voter or a learner, unless it is one.
+
+        Raises:
+            Conflict: the leader refuses.
+            OutcomeUnknown: it was not confirmed in time.
+        """
+        ...
+
+    def doubt(self) -> str:
+        """Why ``state`` may not be the cluster's, so that nothing is answered from it; empty if nothing says so."""
+        ...
+
     def caught_up(self) -> bool:
         """False after a start, until all that was acknowledged before is part of ``state``; then always true."""
         ...

@@ -47,6 +47,7 @@ class NodeArchive:
         )
         self._replica, self._proposer = replica, proposer
         self.writes = config.name in config.voters
+        self._promoted = asyncio.Event()
         self.archiver = Archiver(
             database(),
             config.data_dir / "archive",
@@ -65,14 +66,27 @@ class NodeArchive:
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self.reader.close)
             if self.writes:
-                await self.archiver.open()
-                stack.push_async_callback(self.archiver.close)
-                task = asyncio.create_task(self._write(), name="archive")
-                stack.push_async_callback(asyncio.wait, [task])
-                stack.callback(task.cancel)
-            yield
+                await self._open(stack)
+            task = asyncio.create_task(self._write(stack), name="archive")
+            try:
+                yield
+            finally:
+                task.cancel()
+                await asyncio.wait([task])
 
-    async def _write(self) -> None:
+    def begin_to_write(self) -> None:
+        """This node is a voter. One that joined as a learner first compares the database with its state."""
+        self._promoted.set()
+
+    async def _open(self, stack: contextlib.AsyncExitStack) -> None:
+        await self.archiver.open()
+        stack.push_async_callback(self.archiver.close)
+        self.writes = True
+
+    async def _write(self, stack: contextlib.AsyncExitStack) -> None:
+        if not self.writes:
+            await self._promoted.wait()
+            await self._open(stack)
         while not self._proposer.registered:  # noqa: ASYNC110 (once, and nothing waits for it)
             await asyncio.sleep(POLL_S)
         if not levels.knows(self._replica.state.level, IdentifyCluster):

@@ -22,25 +22,26 @@ from distroml.config.checked import (
     raft_settings,
     reconciler_settings,
 )
-from distroml.consensus.comparison import Comparison
 from distroml.consensus.disk import ReservingDisk
 from distroml.consensus.peers import Address, Channel, PeerLinks
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft import RaftNode
 from distroml.consensus.raft_types import EntryTooLarge, NotLeader, Overloaded
 from distroml.consensus.replica import Replica
-from distroml.consensus.state import ClusterState, digest_state
+from distroml.errors import Unavailable
 from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.node.accounts import NodeAccounts
+from distroml.node.agreement import Agreement
 from distroml.node.backups import check_not_held
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.condition import SelfCheck
 from distroml.node.datasets import NodeDatasets
+from distroml.node.endings import NodeBroken
 from distroml.node.isolating import isolate
 from distroml.node.notices import Notices
 from distroml.node.parts import Parts
-from distroml.node.registration import Registration
+from distroml.node.registration import Registration, Reincarnate
 from distroml.node.services import NodeServices
 from distroml.node.tracking import tracking_sources
 from distroml.node.unlisted import Unlisted
@@ -87,15 +88,16 @@ class Composition:
         self._changed_locally = False
         """Since this node's last report."""
         settings = config.settings
-        others = {name: at for name, at in config.voters.items() if name != config.name}
-        learns = config.advertise is not None
+        self.voters = set(config.voters)
+        """Kept up to date, for the parts that place copies where all nodes reach them."""
+        self._relays: set[str] = set()
         self.links = PeerLinks(
             name=config.name,
             incarnation=incarnation,
             cluster_id=settings.cluster_id,
             security=config.security,
             listen=config.listen or Address("127.0.0.1", 0),
-            peers=others,
+            peers=config.voters,
             advertise=config.advertise,
         )
         self.replica = Replica()
@@ -129,11 +131,11 @@ class Composition:
         self.observations = Observations(
             name=config.name,
             monotonic=time.monotonic,
-            relays=frozenset(others) if learns else frozenset(),
+            relays=self._relays,
         )
         self.relay = ReportRelay(
             links=self.links,
-            learners=lambda name: name in self.links.learners,
+            learners=lambda name: name in self.links.peers and name not in self.voters,
             leads=lambda: self.raft.is_leader,
             state=lambda: self.replica.state,
             monotonic=time.monotonic,
@@ -162,7 +164,7 @@ class Composition:
         isolation = isolate(config)
         self.copies = Copies(
             node=config.name,
-            voters=frozenset(config.voters),
+            voters=self.voters,
             directory=config.store_dir,
             links=self.links,
             state=lambda: self.replica.state,
@@ -186,7 +188,7 @@ class Composition:
         stores = Stores(self.copies.store, config.stores)
         self.blobs = Blobs(
             node=config.name,
-            voters=frozenset(config.voters),
+            voters=self.voters,
             directory=local.blob_dir,
             links=self.links,
             stores=stores,
@@ -268,7 +270,7 @@ class Composition:
                 condition=self.self_check.now,
                 torch_warning=lambda: self.supervisor.torch_warning,
                 workers_since=lambda: self.supervisor.workers_since,
-                state_digest=lambda: self.comparison.newest,
+                state_digest=lambda: self.agreement.comparison.newest,
                 reach=self.doors.reach,
                 inventory=stocktaker.inventory,
                 notice_s=self.notices.left_s,
@@ -285,7 +287,7 @@ class Composition:
             raft=self.raft,
             replica=self.replica,
             observations=self.observations,
-            may_decide=lambda: self.registration.done,
+            may_decide=lambda: self.registration.done and not self.agreement.doubt,
             is_deleting=lambda directory: self.collector.is_deleting(directory),
             clock=clock,
             propose=self.inspection.adding_stacks(self.proposer.propose),
@@ -312,8 +314,7 @@ class Composition:
         self.heartbeats = Heartbeats(
             self.raft, self.links, lambda: self.replica.state, self.proposer.propose
         )
-        self.comparison = Comparison()
-        self._digesting: asyncio.Task[None] | None = None
+        self.agreement = Agreement(self.raft)
         self.stopping = False
         self.services = NodeServices(
             Parts(
@@ -339,7 +340,7 @@ class Composition:
                 reporter=self.reporter,
                 barriers=self.barriers,
                 heartbeats=self.heartbeats,
-                comparison=self.comparison,
+                agreement=self.agreement,
                 notifier=self.notifier,
                 archive=self.archive,
             )
@@ -354,7 +355,7 @@ class Composition:
         self.http = HttpServer(self.services)
         self._converge_due = asyncio.Event()
         self._broken = asyncio.Event()
-        self._breakage = ""
+        self._breakage: Exception | None = None
 
     def _build_archive(self) -> NodeArchive:
         from distroml.node.archive import NodeArchive  # asyncpg is an extra
@@ -368,6 +369,8 @@ class Composition:
 
     async def _may_collect(self) -> None:
         await self.services.read_barrier(CONFIRM_TIMEOUT_S)
+        if self.agreement.doubt:
+            raise Unavailable(self.agreement.doubt)
         check_not_held(self.replica.state)
 
     async def _may_collect_blobs(self) -> None:
@@ -396,14 +399,14 @@ class Composition:
     # --- wiring: note and wake, never block ---
 
     def _on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        if entry is not None and self.comparison.due(entry.at) and self.registration.done:
-            self._compare(self.replica.state)
+        if entry is not None and self.agreement.comparison.due(entry.at) and self.registration.done:
+            self.agreement.compare(self.replica.state)
         if only_queues(entry, events):
             return  # a job that has just entered the queue concerns only the coordinator
         self.links.require(self.replica.state.level)
         self.registration.on_applied()
         self.observations.registered(self.replica.state.nodes)
-        self.comparison.keep(self.replica.state.nodes)
+        self.agreement.comparison.keep(self.replica.state.nodes)
         self._converge_due.set()
         self.collector.on_events(events)
         self.history.expect_readers()
@@ -412,7 +415,9 @@ class Composition:
         self.blobs.on_applied(outcome.job_id)
         self.datasets.finisher.on_applied(outcome.job_id)
         if superseded := self.registration.superseded():
-            self._break(superseded)
+            self._break(NodeBroken(superseded))
+        if self.registration.done and self.config.name not in self.replica.state.nodes:
+            self._break(Reincarnate(self.incarnation + 1))  # it was removed while it was cut off
         if self.registration.done and entry is None:
             self.replicator.sweep()  # a snapshot may have removed jobs without events
         for event in events:
@@ -420,15 +425,6 @@ class Composition:
                 if event.job_id not in self._jobs_with_history():
                     self.replicator.forget(event.job_id)
                 self.services.history.forget(event.job_id)
-
-    def _compare(self, state: ClusterState) -> None:
-        """Make a digest of the state to compare with other nodes; not while the last one is being made."""
-
-        async def digest() -> None:
-            self.comparison.made(state.index, await asyncio.to_thread(digest_state, state))
-
-        if self._digesting is None or self._digesting.done():
-            self._digesting = asyncio.create_task(digest(), name="digest")
 
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
@@ -438,16 +434,26 @@ class Composition:
         self._converge_due.set()
         self.copies.for_workers.on_applied()
 
-    def _break(self, why: str) -> None:
+    def _break(self, why: Exception) -> None:
         self._breakage = self._breakage or why
         self._broken.set()
 
     def _on_role(self) -> None:
         if self.raft.failure:
-            self._break(self.raft.failure)
+            self._break(NodeBroken(self.raft.failure))
+        self._follow_voters()
         self.proposer.on_leader_change()
         self.barriers.on_leader_change()
         self.coordinator.kick()
+
+    def _follow_voters(self) -> None:
+        voters = set(self.raft.voters)
+        votes = self.config.name in voters
+        for kept, now in ((self.voters, voters), (self._relays, set() if votes else voters)):
+            kept.update(now)
+            kept.intersection_update(now)
+        if votes and self.archive is not None:
+            self.archive.begin_to_write()
 
     def _on_link(self, peer: str, up: bool) -> None:
         self.observations.link(peer, up)
@@ -460,7 +466,7 @@ class Composition:
     def _take_report(self, peer: str, body: bytes) -> None:
         received = self.observations.receive(peer, body)
         for report in received.reports:
-            self.comparison.heard(report.node, *report.state_digest)
+            self.agreement.take(report)
             if report.node == peer:
                 self.relay.take(report, body)
             self.supervisor.take_peer_report(report)
@@ -472,6 +478,8 @@ class Composition:
         if self.observations.take_and_compare(report).news or self._changed_locally:
             self.coordinator.kick()
         self._changed_locally = False
+        if self.registration.done:
+            self.agreement.compare_at_rest(self.replica.state)
 
     def _local_change(self) -> None:
         self._changed_locally = True

@@ -117,7 +117,7 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     )
     yield _counter(
         "state_differs",
-        len(parts.comparison.differing),
+        len(parts.agreement.comparison.differing),
         "Nodes whose replicated state is not the same as this node's: a defect, see its log.",
     )
     yield _counter(

@@ -13,7 +13,6 @@ from distroml.config.api_security import certificate_warning
 from distroml.node.composition import Composition
 from distroml.node.endings import (
     STOP_LIMIT_S,
-    NodeBroken,
     address_errors,
     directory_errors,
     leave_within,
@@ -60,8 +59,8 @@ class Node(Composition):
                         register.result()
                         ends.discard(register)
                         self._on_registered()
-                    if broken in done:
-                        raise NodeBroken(self._breakage)
+                    if self._breakage is not None:
+                        raise self._breakage
                     raise_for_dead(parts & done)
             finally:
                 for task in (stopped, broken, register):
@@ -83,13 +82,13 @@ class Node(Composition):
         stack.push_async_callback(self.history.close)
         self.replicator.start()
         stack.push_async_callback(self.replicator.close)
-        with address_errors("listen", self.config.listen):
-            await self.links.start()
         stack.push_async_callback(self.links.close)
         with directory_errors(self.config):
-            await self.raft.start()
+            await self.raft.start()  # first: the links tell peers what the log is
         stack.push_async_callback(self.raft.stop)
         stack.enter_context(self.self_check.running())
+        with address_errors("listen", self.config.listen):
+            await self.links.start()
         self.copies.start()
         stack.push_async_callback(self.copies.stop)
         self.blobs.start()
@@ -176,7 +175,7 @@ class Node(Composition):
         self._on_notice()
         await self.registration.leave(ranks_s)
         leave_within(STOP_LIMIT_S)
-        if self.raft.is_leader and len(self.config.voters) > 1:
+        if self.raft.is_leader and len(self.raft.voters) > 1:
             with contextlib.suppress(Exception):
                 await self.raft.transfer_leadership(timeout_s=FAREWELL_TIMEOUT_S)
         if self.archive is not None:

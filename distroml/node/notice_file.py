@@ -77,7 +77,9 @@ class NoticeFile:
         if deadline is not None and (
             written_at < wall - since_boot_s() or now + left_s < self._began_at
         ):
-            self._say("is passed over: it is from before the host started, or had run out when the node did")
+            self._say(
+                "is passed over: it is from before the host started, or had run out when the node did"
+            )
             deadline = None
         if deadline is not None:
             # A time that is past when it arrives shows that this host's clock is ahead.

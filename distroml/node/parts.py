@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from distroml.config.checked import NodeConfig
-from distroml.consensus.comparison import Comparison
 from distroml.consensus.peers import PeerLinks
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft import RaftNode
 from distroml.consensus.replica import Replica
+from distroml.node.agreement import Agreement
 from distroml.node.checkpoint_files import CheckpointFiles
 from distroml.node.datasets import NodeDatasets
 from distroml.runtime.agent.barrier_wire import BarrierWire
@@ -59,6 +59,6 @@ class Parts(Struct, frozen=True, kw_only=True):
     reporter: Reporter
     barriers: BarrierWire
     heartbeats: Heartbeats
-    comparison: Comparison
+    agreement: Agreement
     notifier: Notifier
     archive: NodeArchive | None

@@ -10,9 +10,9 @@ from typing import Any
 
 from distroml import __version__
 from distroml.commands import AnyCommand, Outcome
-from distroml.consensus.raft_types import NotLeader, RaftStatus
+from distroml.consensus.raft_types import ChangeNotConfirmed, NotLeader, RaftStatus, VotersUnchanged
 from distroml.consensus.state import ClusterState, digest_state
-from distroml.errors import Conflict, NotFound, Unavailable
+from distroml.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
 from distroml.host import open_files
 from distroml.http.auth.authenticator import Authenticator
 from distroml.http.group_waits import GroupWaits
@@ -103,7 +103,7 @@ class NodeServices:
         return self._parts.observations.report(node)
 
     def differing(self) -> Mapping[str, int]:
-        return self._parts.comparison.differing
+        return self._parts.agreement.comparison.differing
 
     def waiting(self) -> Mapping[str, str]:
         return self._parts.coordinator.waiting()
@@ -141,6 +141,19 @@ class NodeServices:
             raise Conflict(f"{_nobody_took_over(target, raft.voters)}; {now}.")
         return leader
 
+    async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
+        try:
+            await self._parts.raft.change_voters(name, votes=votes, timeout_s=timeout_s)
+        except VotersUnchanged as error:
+            raise Conflict(str(error)) from None
+        except ChangeNotConfirmed as error:
+            raise OutcomeUnknown(
+                f"{error} The change is not confirmed; asking again does no harm."
+            ) from None
+
+    def doubt(self) -> str:
+        return self._parts.raft.failure or self._parts.agreement.doubt
+
     def caught_up(self) -> bool:
         """True once this node's registration was applied here: all that was acknowledged before it
         started is then part of its state.
@@ -154,7 +167,7 @@ class NodeServices:
         parts = self._parts
         if parts.stopping():
             return False, "this node is stopping"
-        if trouble := parts.raft.trouble:
+        if trouble := parts.raft.trouble or self.doubt():
             return False, trouble
         # A rolling update stops the next voter once this one is ready, so its vote has to count.
         if leader_optional and (awaited := parts.raft.status().awaits):

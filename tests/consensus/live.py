@@ -111,8 +111,8 @@ class LiveCluster:
 
     async def start(self, name: str, disk: Disk | None = None, **more: Any) -> LiveNode:
         live = self.make(name, disk, **more)
-        await live.links.start()
         await live.node.start()
+        await live.links.start()
         self.nodes[name] = live
         return live
 

@@ -21,6 +21,7 @@ from distroml.consensus.frames import (
     hello_refusal,
     voters_digest,
 )
+from distroml.consensus.membership import FOUNDERS, Membership
 from distroml.security.credentials import ClusterKeys
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(100, 132))
@@ -41,6 +42,7 @@ class End:
         self.name = name
         self.incarnation = 3
         self.level = 1
+        self.membership = FOUNDERS
         self.limits = LinkLimits()
         self.security = security
         self.counters: dict[str, int] = {}
@@ -62,6 +64,9 @@ class End:
             peers=frozenset("ab") - {self.name},
             voters=voters_digest("ab"),
         )
+
+    def hear(self, peer: str, membership: Membership | None) -> bool:
+        return True
 
     def established_inbound(self, connection: Inbound) -> None:
         self.established = True

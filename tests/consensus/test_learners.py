@@ -146,7 +146,8 @@ def learner(**options: Any) -> Lone:
 
 def test_a_learner_follows_and_says_what_it_is() -> None:
     node = learner()
-    assert node.feed("b", Append(3, 1, 0, 3, entries(2, 3, 3))) == [AppendReply(3, True, 4)]
+    sent = node.feed("b", Append(3, 1, 0, 3, entries(2, 3, 3)))
+    assert sent == [AppendReply(3, True, 4, unproven=node.raft.log.nonce)]
     assert (node.core.role, node.core.leader) == (Role.LEARNER, "b")
     assert node.ledger.entries == [b"x2", b"x3"]
 

@@ -103,9 +103,9 @@ def test_an_oversize_frame_is_refused_before_it_is_read() -> None:
     [
         (2, 0, 2, ""),
         (2, 3, 3, ""),
-        (3, 9, 3, ""),
+        (3, 9, 4, ""),
         (1, 1, None, "upgrade this node"),
-        (4, 9, None, "upgrade that node"),
+        (5, 9, None, "upgrade that node"),
     ],
 )
 def test_two_nodes_speak_the_newest_version_that_both_know(

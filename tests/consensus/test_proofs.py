@@ -193,7 +193,7 @@ def test_a_founder_needs_no_other_proof_than_the_founding_entry() -> None:
     node = Lone()
     node.lead()
     node.feed("c", AppendReply(node.raft.term, False, 2, NONCE))
-    assert proofs_in(node) == [node.raft.founders]
+    assert proofs_in(node) == [node.raft.pre_votes]
 
 
 def test_an_unproven_voter_is_no_part_of_a_leaders_quorum() -> None:

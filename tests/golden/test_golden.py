@@ -77,7 +77,8 @@ def test_a_core_that_stops_itself_is_told(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(Following, "_follow", deaf)
     with pytest.raises(
-        Violated, match=r"first_election\.txt:\d+: '> deliver n1 n2': n2 broke: IndexError"
+        Violated,
+        match=r"first_election\.txt:\d+: '> deliver n1 n2': n2 stopped itself: .* contradicts",
     ):
         difference(SCRIPTS / "first_election.txt")
 

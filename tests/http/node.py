@@ -246,6 +246,13 @@ class MemoryNode:
     def caught_up(self) -> bool:
         return self.knows_all
 
+    async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
+        voters = {*self.raft_view.voters, name} if votes else set(self.raft_view.voters) - {name}
+        self.raft_view = replace(self.raft_view, voters=tuple(sorted(voters)))
+
+    def doubt(self) -> str:
+        return ""
+
     def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
         return self.readiness
 

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from distroml.consensus.frames import Channel, LinkLimits
-from distroml.consensus.raft_types import RaftSettings
+from distroml.consensus.raft_types import ConsensusError, RaftSettings
 from tests.sim.disk import SimDisk
 from tests.sim.invariants import Checker
 from tests.sim.lossy import Lossy
@@ -20,12 +20,23 @@ from tests.sim.product import TODAY, first
 from tests.sim.streams import Cuts, Streams
 from tests.sim.world import World
 
+CHANGE_TIMEOUT_S = 2.0
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """A data directory as it once was."""
+
+    files: dict[Path, tuple[int, bytes]]
+    incarnation: int
+    committed: int
+    """The cluster's commit index at the time."""
+
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """What one run is, besides its seed and its faults."""
 
     nodes: int = 3
-    """Voters."""
+    """Voters at first."""
     learners: int = 0
     lossy: bool = False
     """Frames may be dropped, repeated and reordered; otherwise the product's links over streams."""
@@ -102,6 +113,9 @@ class Cluster:
         self.tap: Callable[[str, str, Channel, bytes], bool] | None = None
         """Sees each frame that is about to leave; False drops it."""
         self.on_death: Callable[[Process], None] = lambda _process: None
+        self.on_failure: Callable[[Process], None] = lambda process: self.world.violate(
+            f"{process.name} stops for good: {process.raft.failure}"
+        )
         if start:
             for name in self.names:
                 self.boot(name)
@@ -162,6 +176,31 @@ class Cluster:
         self.disks[name].wipe()
         self.incarnations[name] = 0
         self.checker.wiped(name)
+
+    def copy(self, name: str) -> Copy:
+        """The node's data directory as it is now."""
+        return Copy(self.disks[name].copy(), self.incarnations[name], self.checker.highest)
+
+    def restore(self, name: str, copy: Copy, *, same_inodes: bool = False) -> None:
+        """The data directory of a dead node goes back to a copy; with `same_inodes` its whole disk does."""
+        assert name not in self.processes
+        self.disks[name].restore(copy.files, same_inodes=same_inodes)
+        self.incarnations[name] = copy.incarnation
+        self.checker.wiped(name)
+
+    def change_voters(self, through: str, name: str, *, votes: bool) -> list[str]:
+        """Ask a node for a change. The list gets "done" or the error, unless that node dies."""
+        process, outcome = self.processes[through], []
+
+        async def change() -> None:
+            try:
+                await process.raft.change_voters(name, votes=votes, timeout_s=CHANGE_TIMEOUT_S)
+                outcome.append("done")
+            except ConsensusError as error:
+                outcome.append(str(error))
+
+        process.do(lambda: process.spawn(change()))
+        return outcome
 
     def disk_s(self, name: str, rng: random.Random) -> float:
         slow_s = self.slow_disk_s.get(name)
@@ -231,7 +270,7 @@ class Cluster:
         """All voters that are up and do not lead."""
         return [
             self.processes[name]
-            for name in self.voters
+            for name in self.checker.voters_at(self.checker.highest)
             if name in self.processes and not self.processes[name].leads
         ]
 
@@ -254,6 +293,7 @@ class Cluster:
                 f"{process.core.role} term {raft.term} leader {process.core.leader} "
                 f"applied {raft.applied_index} committed {raft.commit_index} "
                 f"log {raft.log.anchor_index}..{raft.log.last_index} proven {raft.log.proven} "
+                f"voters {','.join(raft.voters)} "
                 f"registered {process.registered} trouble {process.raft.status().reason!r}"
             )
         return found

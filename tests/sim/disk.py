@@ -20,9 +20,10 @@ from tests.sim.loop import ProcessKilled
 
 
 class _File:
-    __slots__ = ("content", "dropped", "undo")
+    __slots__ = ("content", "dropped", "inode", "undo")
 
-    def __init__(self) -> None:
+    def __init__(self, inode: int) -> None:
+        self.inode = inode
         self.content = bytearray()
         self.undo: list[tuple[int, bytes]] = []
         """Calls since the last sync, each as (length before, bytes that it cut off)."""
@@ -57,6 +58,7 @@ class SimDisk:
         """Calls that fail with an errno until the key is removed."""
         self.failpoint: Failpoint | None = None
         self.calls = 0
+        self._inodes = 0
         self._names: dict[Path, _File] = {}
         self._renames: list[tuple[Path, Callable[[], None]]] = []
         """Directory changes since the directory's last sync: (path, undo)."""
@@ -128,6 +130,21 @@ class SimDisk:
         self._renames.clear()
         self._recent = []
 
+    def copy(self) -> dict[Path, tuple[int, bytes]]:
+        """The files as they are at this instant, with their inodes."""
+        return {path: (file.inode, bytes(file.content)) for path, file in self._names.items()}
+
+    def restore(self, files: dict[Path, tuple[int, bytes]], *, same_inodes: bool = False) -> None:
+        """Replace everything by a `copy`: file by file, or with `same_inodes` as a snapshot of the device does."""
+        self.wipe()
+        for path, (inode, content) in files.items():
+            file = self._names[path] = _File(inode) if same_inodes else self._new_file()
+            file.content += content
+
+    def _new_file(self) -> _File:
+        self._inodes += 1
+        return _File(self._inodes)
+
     # ------------------------------------------------------------------ the product's interface
 
     def make_directory(self, path: Path) -> None:
@@ -139,10 +156,13 @@ class SimDisk:
     def read(self, path: Path) -> bytes:
         return bytes(self._names[path].content)
 
+    def fingerprint(self, path: Path) -> str:
+        return str(self._names[path].inode)
+
     def open_append(self, path: Path) -> int:
         self._before("open_append")
         if path not in self._names:
-            self._names[path] = _File()
+            self._names[path] = self._new_file()
             self._changed(path, lambda: self._names.pop(path, None))
         self._last_descriptor += 1
         self._open[self._last_descriptor] = self._names[path]

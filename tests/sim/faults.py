@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import msgspec
 
-from tests.sim.cluster import Cluster, Config
+from tests.sim.cluster import CHANGE_TIMEOUT_S, Cluster, Config, Copy
 from tests.sim.disk import Failpoint
 from tests.sim.world import START_S
 
@@ -23,6 +23,8 @@ LEADER = "leader"
 FAULTS_PER_S = 0.8
 FIRST_S = 1.0
 ROLLS_PER_S = 0.8
+REQUEST_LIVES_S = CHANGE_TIMEOUT_S + 4.0
+"""With the longest that the network and a slow disk hold a message."""
 DISK_CALLS = ("write", "sync", "replace", "sync_directory", "remove", "open_append", "truncate")
 PROCESS_CALLS = ("send", "apply", "snapshot", "restore")
 """Instructions between which a process dies, beside its calls of the disk (`process.Process.passes`)."""
@@ -43,6 +45,8 @@ _WEIGHTS = {
     "disk_slow": 1,
     "wipe": 1,
     "compact": 1,
+    "restore": 2,
+    "voter": 5,
 }
 
 
@@ -70,9 +74,9 @@ def plan(seed: int, config: Config, seconds: float, only: tuple[str, ...] = ()) 
     names = [f"n{place}" for place in range(config.nodes)]
     names += [f"x{place}" for place in range(config.learners)]
     kinds = [kind for kind in _WEIGHTS if rng.random() < 0.65] or ["kill"]
-    if config.nodes < 3:
-        # One or two voters need all that each of them has.
-        kinds = [kind for kind in kinds if kind != "wipe"] or ["kill"]
+    if config.rolls:
+        # The first version neither changes voters nor notices a copy.
+        kinds = [kind for kind in kinds if kind not in ("voter", "restore")] or ["kill"]
     if len(names) == 1:
         kinds = [kind for kind in kinds if kind not in _OF_TWO] or ["kill"]
     rate = FAULTS_PER_S * rng.choice((0.5, 1.0, 2.0))
@@ -135,6 +139,10 @@ def _draw(rng: random.Random, number: int, at: float, kind: str, names: list[str
             return msgspec.structs.replace(fault, node="")
         case "wipe":
             return msgspec.structs.replace(fault, node=rng.choice(names))
+        case "restore":
+            return msgspec.structs.replace(fault, value=round(rng.uniform(0.1, 6.0), 3))
+        case "voter":
+            return msgspec.structs.replace(fault, others=(rng.choice(names),))
         case _:
             return fault
 
@@ -146,6 +154,10 @@ class Nemesis:
         self.cluster = cluster
         self.counts: dict[str, int] = {}
         self._over = False
+        self._requests: list[tuple[float, str]] = []
+        """When a change of voters was asked for, and of whom."""
+        self._lost_since = 0
+        """The commit index at which the oldest of the directories that are lost now was current."""
         for fault in schedule:
             cluster.world.at(START_S + fault.at, self._strike, fault)
 
@@ -233,18 +245,55 @@ class Nemesis:
             process.loop.set_rate(rate)
 
     def _wipe(self, fault: Fault, name: str) -> None:
+        self._lose(fault, name, None)
+
+    def _restore(self, fault: Fault, name: str) -> None:
+        """A copy is taken now, and takes the directory's place some seconds later."""
+        copy = self.cluster.copy(name)
+        self._later(fault.value, lambda: self._lose(fault, name, copy))
+
+    def _lose(self, fault: Fault, name: str, copy: Copy | None) -> None:
         """A directory is lost: of the voters' a minority at a time, whatever the others are doing. A lost one counts
         until the voter is proven."""
-        cluster = self.cluster
-        if name in cluster.voters:
-            lost = set(cluster.checker.lost) | {name}
-            if len(lost) > (len(cluster.voters) - 1) // 2:
-                return
+        cluster, checker = self.cluster, self.cluster.checker
+        since = checker.highest if copy is None else copy.committed
+        if checker.lost:
+            since = min(since, self._lost_since)
+        if not self._is_bearable({*checker.lost, name}, since):
+            return
+        self._lost_since = since
         if name in cluster.processes:
             cluster.kill(name, rng=self._rng(fault))
-        cluster.wipe(name)
-        self.counts["wiped"] = self.counts.get("wiped", 0) + 1
+        if copy is None:
+            cluster.wipe(name)
+        else:
+            cluster.restore(name, copy)
+        what = "wiped" if copy is None else "restored"
+        self.counts[what] = self.counts.get(what, 0) + 1
         self._later(fault.for_s, lambda: cluster.revive(name))
+
+    def _is_bearable(self, lost: set[str], since: int, *changing: str) -> bool:
+        """Whether they are a minority of all voters since then, and of all that requests under way may make."""
+        cluster = self.cluster
+        possible = {frozenset(voters) for voters in cluster.checker.voters_since(since)}
+        recent = [name for at, name in self._requests if at > cluster.world.now - REQUEST_LIVES_S]
+        for name in (*recent, *changing):
+            possible |= {voters ^ {name} for voters in possible}
+        founders_remain = not lost.issuperset(cluster.voters)
+        return founders_remain and all(2 * len(lost & one) < len(one) for one in possible if one)
+
+    def _voter(self, fault: Fault, name: str) -> None:
+        """A node gets a vote or loses it, at the request of any other."""
+        cluster, through = self.cluster, fault.others[0]
+        process, lost = cluster.processes.get(through), set(cluster.checker.lost)
+        if process is None or not process.registered:
+            return
+        # Whoever is lost at a distance may still look sound to the leader. Once it is back, the leader has to see it.
+        unseen = {one for one in lost if one not in cluster.processes or cluster.cuts}
+        if unseen and not self._is_bearable(lost, self._lost_since, name):
+            return
+        self._requests.append((cluster.world.now, name))
+        cluster.change_voters(through, name, votes=name not in process.raft.voters)
 
     def _compact(self, _fault: Fault, name: str) -> None:
         process = self.cluster.processes.get(name)
@@ -321,5 +370,7 @@ Nemesis._KINDS.update(
     disk_error=Nemesis._disk_error,
     disk_slow=Nemesis._disk_slow,
     wipe=Nemesis._wipe,
+    restore=Nemesis._restore,
+    voter=Nemesis._voter,
     compact=Nemesis._compact,
 )

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from distroml.commands import Entry, Outcome, SubmitJob
 from distroml.consensus.library_fields import LEADER
-from distroml.consensus.messages import NO_OP, AppendReply, Message, RequestVote, VoteGranted
+from distroml.consensus.membership import MEMBERS, membership_in
+from distroml.consensus.messages import REGULAR, AppendReply, Message, RequestVote, VoteGranted
 from distroml.consensus.raft_core import Turn
 from distroml.consensus.raft_log import AppendRecords, EntryRecord, LogImage, TruncateRecord
 
@@ -81,12 +82,33 @@ class Checker:
         self.lost: dict[str, _Promise | None] = {}
         """Voters whose directory was lost and that were not seen proven since, with what they had promised before."""
         self.snapshots: dict[int, bytes] = {}
+        self.memberships: dict[tuple[int, int], tuple[str, ...]] = {}
+        """(index, term) → voters, of each such entry that any log ever had."""
+        self.promoted: set[str] = set()
+        """All that these name."""
         self.floor = 0
         """Index that every later linearizable read must cover."""
         self.highest = 1
         """The highest index that any node has seen committed."""
         self.turns = 0
-        self.counts = {"elections": 0, "snapshots taken": 0, "snapshots installed": 0}
+        self.counts = {
+            "elections": 0,
+            "snapshots taken": 0,
+            "snapshots installed": 0,
+            "voters changed": 0,
+        }
+
+    def voters_at(self, index: int) -> tuple[str, ...]:
+        """By the committed log up to there."""
+        for at, term in sorted(self.memberships, reverse=True):
+            if at <= index and self.committed.get(at, (b"", 0))[1] == term:
+                return self.memberships[at, term]
+        return tuple(self._cluster.voters)
+
+    def voters_since(self, index: int) -> list[tuple[str, ...]]:
+        """Those at a committed index, and all that any log had after it."""
+        later = [voters for (at, _), voters in self.memberships.items() if at > index]
+        return [self.voters_at(index), *later]
 
     # ------------------------------------------------------------------ lives
 
@@ -215,6 +237,17 @@ class Checker:
         known = self.entries.setdefault(key, value)
         if known[0] != value[0] or (previous is not None and known[1] not in (None, previous)):
             self._fail(f"log matching: {process.name} at {record.index}/{record.term}")
+        if record.command[:1] == MEMBERS and key not in self.memberships:
+            self._check_change(process, record.index, membership_in(record.command).names)
+            self.memberships[key] = membership_in(record.command).names
+            self.promoted.update(self.memberships[key])
+
+    def _check_change(self, leader: Process, index: int, voters: tuple[str, ...]) -> None:
+        """A leader changes one voter, and only from a membership that is committed."""
+        before = self.voters_at(min(index - 1, leader.core.raft.commit_index))
+        if len(set(before) ^ set(voters)) != 1:
+            self._fail(f"{leader.name} changes the voters from {before} to {voters} in one step")
+        self.counts["voters changed"] += 1
 
     def _check_snapshot(self, process: Process, snapshot: Any) -> None:
         """Replicas are deterministic, so snapshots of one index have the same bytes everywhere."""
@@ -248,8 +281,8 @@ class Checker:
         """What a leader counts as committed is on the disks of a majority, or was before one was lost. A voter that
         lost its directory is no part of it until it is proven, but for what it acknowledged before."""
         cluster, term = self._cluster, leader.log.term_at(commit)
-        holders = 0
-        for name in cluster.voters:
+        holders, voters = 0, leader.core.raft.voters
+        for name in voters:
             process, promise = cluster.processes.get(name), self.promises.get(name)
             if name in self.lost:
                 lost = self.lost[name]
@@ -259,10 +292,10 @@ class Checker:
                 holders += log.anchor_index >= commit or log.term_at(commit) == term
             else:
                 holders += promise is not None and promise.last >= commit
-        if holders <= len(cluster.voters) // 2:
+        if holders <= len(voters) // 2:
             self._fail(
                 f"{leader.name} counts entry {commit}/{term} as committed, which {holders} of "
-                f"{len(cluster.voters)} voters hold"
+                f"{len(voters)} voters hold"
             )
 
     def _check_leader(self, process: Process) -> None:
@@ -303,7 +336,7 @@ class Checker:
             self._fail(f"{process.name} applies {index} again after {restored}")
         for skipped in range(restored + 1, index):
             entry = self.committed.get(skipped)
-            if entry is not None and entry[0][:1] != NO_OP:
+            if entry is not None and entry[0][:1] == REGULAR:
                 self._fail(f"{process.name} skipped entry {skipped} before {index}")
         seen.applied = index
 

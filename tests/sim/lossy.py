@@ -12,6 +12,7 @@ from typing import Any
 
 from distroml import levels
 from distroml.consensus.frames import Channel, LinkLimits
+from distroml.consensus.membership import Membership, Voter
 from tests.sim.loop import NodeLoop
 from tests.sim.streams import Cuts
 from tests.sim.world import World
@@ -34,7 +35,8 @@ class Lossy:
     ) -> None:
         self.world, self.cuts = world, cuts
         self.drop, self.repeat, self.late = drop, repeat, late
-        self._voters = frozenset(voters)
+        self._voters = set(voters)
+        """With all that ever were."""
         self.rng: random.Random = world.stream("network")
         self.links: dict[str, LossyLinks] = {}
         self._connected: dict[tuple[str, str], None] = {}
@@ -58,6 +60,16 @@ class Lossy:
             self.world.later(self.rng.uniform(0.001, 0.05), self.connect, links.name, other)
         self.links[links.name] = links
 
+    def follow(self, links: LossyLinks) -> None:
+        """Its membership has changed: new voters get links with all, and its peers are told."""
+        for name in sorted(set(links.membership.names if links.membership else ()) - self._voters):
+            self._voters.add(name)
+            for other in sorted(self.links.keys() - {name}):
+                self.world.later(self.rng.uniform(0.001, 0.05), self.connect, name, other)
+        for pair in self._connected:
+            if links.name in pair:
+                self._tell(pair, True)
+
     def connect(self, one: str, other: str) -> None:
         pair = (min(one, other), max(one, other))
         if pair in self._connected or one not in self.links or other not in self.links:
@@ -80,7 +92,8 @@ class Lossy:
                 soonest = self._told_at.get((here, there), 0.0)
                 told_at = max(soonest, self.world.now + self.rng.uniform(0.0001, 0.01))
                 self._told_at[here, there] = told_at
-                self.world.at(told_at, links.tell, there, up)
+                membership = self.links[there].membership if up else None
+                self.world.at(told_at, links.tell, there, up, membership)
 
     def send(self, source: LossyLinks, target: str, channel: int, body: bytes) -> None:
         receiver, cuts, random = self.links.get(target), self.cuts, self.rng.random
@@ -116,6 +129,8 @@ class LossyLinks:
         self._handlers: dict[int, Callable[[str, bytes], None]] = {}
         self._link_handlers: list[Callable[[str, bool], None]] = []
         self._up: dict[str, None] = {}
+        self.membership: Membership | None = None
+        self._hear: Callable[[str, Membership], None] = lambda *_: None
 
     async def start(self) -> None:
         self._lossy.join(self)
@@ -125,6 +140,16 @@ class LossyLinks:
 
     def on_link(self, handler: Callable[[str, bool], None]) -> None:
         self._link_handlers.append(handler)
+
+    def on_membership(self, handler: Callable[[str, Membership], None]) -> None:
+        self._hear = handler
+
+    def follow(self, membership: Membership | None) -> None:
+        if membership != self.membership:
+            self.membership = membership
+            self._lossy.follow(self)
+
+    voter = staticmethod(Voter)
 
     def knows(self, _node: str) -> int:
         """Here all nodes are of one version."""
@@ -141,10 +166,12 @@ class LossyLinks:
         self._lossy.send(self, peer, int(channel), body)
         return True
 
-    def tell(self, peer: str, up: bool) -> None:
-        self.loop.enter(self._tell, peer, up)
+    def tell(self, peer: str, up: bool, membership: Membership | None) -> None:
+        self.loop.enter(self._tell, peer, up, membership)
 
-    def _tell(self, peer: str, up: bool) -> None:
+    def _tell(self, peer: str, up: bool, membership: Membership | None) -> None:
+        if membership is not None:
+            self._hear(peer, membership)
         if up is not (peer in self._up):
             if up:
                 self._up[peer] = None

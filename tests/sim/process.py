@@ -52,7 +52,6 @@ class Process:
         self.cluster, self.name, self.incarnation = cluster, name, incarnation
         self.started_at = world.now
         self.disk: SimDisk = cluster.disks[name]
-        self.learns = name in cluster.learners
         self.loop = NodeLoop(world, name, cluster.rates.get(name, 1.0), cluster.config.poll_s)
         self.loop.execute = self._execute
         self.loop.on_killed = lambda: cluster.kill(name)
@@ -109,6 +108,10 @@ class Process:
     def leads(self) -> bool:
         return self.started and self.core.role == Role.LEADER
 
+    @property
+    def learns(self) -> bool:
+        return self.name in self.cluster.learners and self.name not in self.cluster.checker.promoted
+
     def _wall_s(self) -> float:
         return WALL_S + self.loop.time()
 
@@ -148,8 +151,8 @@ class Process:
 
     async def _main(self) -> None:
         try:
-            await self.links.start()
             await self.raft.start()
+            await self.links.start()
         except self.product.raft_types.StorageCorrupt as error:
             self.cluster.world.violate(f"{self.name} refuses its own directory: {error}")
             return
@@ -222,7 +225,7 @@ class Process:
 
     def _on_role(self) -> None:
         if self.raft.failure and self.alive:
-            self.cluster.world.violate(f"{self.name} stops for good: {self.raft.failure}")
+            self.cluster.on_failure(self)
         self.proposer.on_leader_change()
 
     def _execute(self, call: Any) -> tuple[float, Any, Exception | None]:
@@ -312,7 +315,7 @@ def _stream_links(process: Process, cluster: Cluster, streams: Streams) -> Any:
         incarnation=process.incarnation,
         cluster_id=CLUSTER_ID,
         listen=here,
-        advertise=here if process.learns else None,
+        advertise=here if process.name in cluster.learners else None,
         peers={name: address(name, 1) for name in cluster.voters},
         limits=cluster.limits,
         security=security(keys=ClusterKeys(_KEY)) if cluster.config.keyed else None,

@@ -70,7 +70,7 @@ def draw_config(seed: int, nodes: int, *, lossy: bool) -> Config:
     rng = random.Random(f"{seed}/config")
     return Config(
         nodes=nodes,
-        learners=rng.choice((0, 0, 0, 1, 2)),
+        learners=rng.choice((0, 0, 1, 2, 3)),
         lossy=lossy,
         compaction_entries=rng.choice((10, 25, 60)),
         trailing_entries=rng.choice((0, 5, 30)),

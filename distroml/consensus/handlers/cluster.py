@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
+from distroml.commands.voters import AddVoter
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
 
@@ -30,5 +31,6 @@ HANDLERS: Final[Handlers] = {
     c.RaiseLevel: _raise_level,
     TransferLeadership: _only_audited,
     EraseRun: _only_audited,
+    AddVoter: _only_audited,
     IdentifyCluster: _identify,
 }

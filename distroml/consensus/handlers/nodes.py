@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.commands.voters import RemoveVoter
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
@@ -54,14 +55,27 @@ def _with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
     return replace(state, nodes=nodes, roster=roster)
 
 
-def _longest_gone(state: ClusterState) -> str:
-    """The node to forget: the one that has been gone for longest and has no rank."""
-    members = {
+def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -> Change:
+    """Its proposer's record stays, so that the node does not use an incarnation twice if it comes back."""
+    node = state.nodes.get(command.name)
+    if node is None or node.status not in GONE or node.name in _with_ranks(state):
+        return Change(state)
+    others = {name: one for name, one in state.nodes.items() if name != node.name}
+    return Change(_with_nodes(state, others))
+
+
+def _with_ranks(state: ClusterState) -> set[str]:
+    return {
         member.node
         for job in state.active_jobs()
         if job.generation is not None
         for member in job.generation.members
     }
+
+
+def _longest_gone(state: ClusterState) -> str:
+    """The node to forget: the one that has been gone for longest and has no rank."""
+    members = _with_ranks(state)
     gone = [
         node
         for node in state.nodes.values()
@@ -113,5 +127,6 @@ def _changed(node: Node, context: Context, command: c.SetNodeStatus) -> Node:
 
 HANDLERS: Final[Handlers] = {
     c.RegisterNode: _register_node,
+    RemoveVoter: _remove_voter,
     c.SetNodeStatus: _set_node_status,
 }

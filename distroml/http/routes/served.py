@@ -30,6 +30,7 @@ from distroml.http.routes import (
     summaries,
     tokens,
     upgrade,
+    voters,
     webhooks,
     worker_groups,
 )
@@ -56,6 +57,7 @@ ROUTES: tuple[Route, ...] = (
     *worker_groups.ROUTES,
     *external_workers.ROUTES,
     *cluster.ROUTES,
+    *voters.ROUTES,
     *upgrade.ROUTES,
     *backups.ROUTES,
     *sign_in.ROUTES,

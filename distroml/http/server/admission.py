@@ -112,6 +112,8 @@ class Admission:
                 f"Node '{services.name}' has just started and does not know all jobs yet; "
                 "try again shortly or at another node."
             )
+        if not route.probe and (doubt := services.doubt()):
+            raise Unavailable(f"{doubt} It does not answer; ask another node.")
         caller = await authenticator.authenticate(
             request, network_of(address), max_age_s=max_age_s, last=request.last_token
         )

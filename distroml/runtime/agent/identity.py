@@ -14,15 +14,15 @@ import msgspec
 from msgspec import Struct
 
 from distroml.consensus.disk import ReservingDisk
+from distroml.consensus.storage import COPIED
 from distroml.durable import make_directory
 from distroml.errors import UNDECODABLE, ConfigError, StoreError
+from distroml.host.file_identity import inode_of
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.interface import exists
 
 _FILE = "node.json"
 _LOCK = "lock"
-_FS_IOC_GETVERSION = 0x80087601
-"""``linux/fs.h``: reads an inode's generation number, which differs for each new file."""
 _LOOKS = 10
 _LOOK_S = 0.02
 """Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
@@ -78,12 +78,7 @@ def original_of(directory: Path) -> str:
     """
     try:
         with (directory / _LOCK).open("rb") as file:
-            drawn = bytearray(8)
-            try:
-                fcntl.ioctl(file, _FS_IOC_GETVERSION, drawn)
-            except OSError:  # NFS and others know no such number; the inode has to do
-                drawn = bytearray(8)
-            return f"{os.fstat(file.fileno()).st_ino}-{drawn.hex()}"
+            return inode_of(file.fileno())
     except OSError:
         return ""
 
@@ -206,6 +201,9 @@ class DataDirectory:
                     f"data_dir {self.path} belongs to {key} '{getattr(record, key)}', not '{value}'.",
                     field="data_dir",
                 )
+        log = self.path / "raft"
+        if record.original not in ("", original_of(self.path)) and log.is_dir():
+            _write(log / COPIED, b"")  # the log of an older version does not show it by itself
         return record.incarnation
 
 

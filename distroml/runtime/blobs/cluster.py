@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -47,7 +47,7 @@ class Blobs:
         self,
         *,
         node: str,
-        voters: frozenset[str],
+        voters: Set[str],
         directory: Path,
         links: Links,
         stores: Stores,
@@ -161,7 +161,8 @@ class Blobs:
         """Who may take copies. A voter that drains, or is yet to register, is better than nobody."""
         near = self._neighbours()
         return replace(
-            near, others=near.others or self.voters.intersection(self.exchange.connected())
+            near,
+            others=near.others or frozenset(self.exchange.connected()).intersection(self.voters),
         )
 
     async def _through_voter(self, tree: str) -> str | None:

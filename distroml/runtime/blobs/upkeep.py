@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -29,7 +29,7 @@ class TreeUpkeep(Rounds[Root]):
     def __init__(
         self,
         node: str,
-        voters: frozenset[str],
+        voters: Set[str],
         *,
         own: Answers,
         exchange: BlobExchange,

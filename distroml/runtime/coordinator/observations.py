@@ -5,7 +5,7 @@ Every node keeps this, so that a new leader decides from facts at once and any n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 import msgspec
 from msgspec import Struct
@@ -57,7 +57,7 @@ class Observations:
         *,
         name: str,
         monotonic: Callable[[], float],
-        relays: frozenset[str] = frozenset(),
+        relays: Set[str] = frozenset(),
     ) -> None:
         self._name = name
         self._relays = relays

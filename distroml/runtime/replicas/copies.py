@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from pathlib import Path
 
@@ -48,7 +48,7 @@ class Copies:
         self,
         *,
         node: str,
-        voters: frozenset[str],
+        voters: Set[str],
         directory: Path,
         links: Links,
         state: Callable[[], ClusterState],
@@ -108,7 +108,7 @@ class Copies:
             ),
             complete=self._current(),
             must_share=draining or self._leaving() or self._node not in self._voters,
-            may_have=self._voters - {self._node}
+            may_have=frozenset(self._voters) - {self._node}
             | {name for name, node in others.items() if self._may_be_back(node)},
         )
 

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -165,7 +165,7 @@ class Upkeep(Rounds[_Kept]):
     def __init__(
         self,
         node: str,
-        voters: frozenset[str],
+        voters: Set[str],
         *,
         own: OwnCopies,
         exchange: Exchange,

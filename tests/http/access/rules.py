@@ -132,6 +132,8 @@ transferLeadership         401      403  403    403   403  200
 getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
 finishUpgrade              401      403  403    403   403  200
+addVoter                   401      403  403    403   403  200
+removeVoter                401      403  403    403   403  200
 getBackup                  401      403  403    403   403  200
 noteBackup                 401      403  403    403   403  204
 

@@ -1,0 +1,50 @@
+"""``distroml voter``: list, add and remove voters."""
+
+from __future__ import annotations
+
+from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
+from distroml.cli.terminal import say
+from distroml.client import AsyncClient, Json
+
+voter = with_subcommands("voter")
+
+
+@voter.command(name="ls", sort_key=0)
+def list_voters(*, ctx: Ctx) -> int:
+    """List the voters, and say how many more may fail."""
+    return _show(ctx.run(AsyncClient.voters), ctx)
+
+
+@voter.command(name="add", sort_key=1)
+def add(node: str, /, *, ctx: Ctx) -> int:
+    """Make a learner a voter, while everything runs.
+
+    Args:
+        node: name of a node that has joined with "distroml-node --join".
+    """
+    return _show(ctx.run(lambda client: client.add_voter(node)), ctx)
+
+
+@voter.command(name=["remove", "rm"], sort_key=2)
+def remove(node: str, /, *, ctx: Ctx) -> int:
+    """Take a node's vote, unless that would cost the majority.
+
+    Args:
+        node: one that runs goes on as a learner; one that is down is forgotten.
+    """
+    return _show(ctx.run(lambda client: client.remove_voter(node)), ctx)
+
+
+def _show(response: Json, ctx: Ctx) -> int:
+    if ctx.json:
+        print_json(response)
+        return 0
+    voters = response["voters"]
+    rows = [(one["name"], "leader" if one["leads"] else "voter", one["trouble"]) for one in voters]
+    print_table(("NAME", "ROLE", "DOES NOT COUNT"), rows, empty="No voter is known.")
+    say(
+        f"The cluster needs {response['majority']} of {len(voters)}; {response['may_fail']} more may fail."
+    )
+    if len(voters) % 2 == 0:
+        say("An even number survives no more failures than one voter less: add or remove another.")
+    return 0

@@ -1,0 +1,87 @@
+"""Founds a cluster anew from a state of itself, in the raft directory of a node that does not run.
+
+The new log begins behind a snapshot in which that node is the only voter. It is of a later **epoch**: links refuse nodes of
+another one, and a node that meets a later one stops for good.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import msgspec
+
+from distroml.consensus.disk import RealDisk
+from distroml.consensus.membership import FOUNDERS, MEMBERS, Membership, Voter, membership_in
+from distroml.consensus.messages import NO_OP, REGULAR
+from distroml.consensus.raft_log import LogImage
+from distroml.consensus.snapshot import Snapshot
+from distroml.consensus.storage import inspect_storage, replace_storage
+from distroml.consensus.wal import Identity
+
+
+class StoredLog(msgspec.Struct, frozen=True):
+    """What a node has on its disk. Its last entries may never have been committed."""
+
+    snapshot: Snapshot | None
+    entries: list[tuple[int, bytes]]
+    """(index, command) of the state machine's entries after the snapshot."""
+    last_index: int
+    last_term: int
+    known_committed: int
+    epoch: int
+    voters: tuple[str, ...]
+    """Empty on a learner whose log does not show them."""
+
+
+def read_log(raft_directory: Path, *, cluster_id: str, name: str) -> StoredLog:
+    """Changes nothing. Raises StorageCorrupt, StorageInUse or OSError."""
+    image, snapshot, founders = inspect_storage(
+        raft_directory, Identity(cluster_id, name), RealDisk()
+    )
+    covered = 0 if snapshot is None else snapshot.index
+    membership = FOUNDERS if snapshot is None else snapshot.membership
+    entries = []
+    for command, index, _ in image.entries[1:]:
+        if index > covered and command[:1] == REGULAR:
+            entries.append((index, command[1:]))
+        elif index > covered and command[:1] == MEMBERS:
+            membership = membership_in(command)
+    return StoredLog(
+        snapshot=snapshot,
+        entries=entries,
+        last_index=image.last_index,
+        last_term=image.last_term,
+        known_committed=max(covered, image.held.get(name, 0)),
+        epoch=membership.epoch,
+        voters=membership.names or founders,
+    )
+
+
+def refound(
+    raft_directory: Path,
+    *,
+    cluster_id: str,
+    name: str,
+    index: int,
+    term: int,
+    state: bytes,
+    after_epoch: int,
+    revived: bool = False,
+) -> None:
+    """Make the directory hold `state` as of entry `index`, or what it held before, whenever we die.
+
+    A log that is there is kept in a directory beside it, `raft-before-EPOCH`.
+
+    Args:
+        revived: former voters may still run, so nodes go on dialing all that their flags name.
+
+    Raises:
+        StorageCorrupt, StorageInUse, OSError
+    """
+    # By the clock, so that of two that begin from the same state the later one wins.
+    epoch = max(after_epoch + 1, time.time_ns() // 1000)
+    membership = Membership((Voter(name),), term, index, epoch, revived)
+    snapshot = Snapshot.take(index, term, [name], state, membership)
+    image = LogImage([(NO_OP, index, term)], term, None, proven=True)
+    replace_storage(raft_directory, Identity(cluster_id, name), RealDisk(), image, snapshot)

@@ -1,0 +1,124 @@
+"""Who votes, and changing that."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from distroml import levels
+from distroml.commands.voters import AddVoter, RemoveVoter
+from distroml.errors import Conflict, NotBuilt, NotFound
+from distroml.http import limits
+from distroml.http.limits import Query, Read
+from distroml.http.services import Services
+from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.writes import proposed
+from distroml.model import GONE
+
+CHANGE_TIMEOUT_S = 5.0
+"""Includes the time that a learner gets to catch up, and a leader to hand over."""
+
+
+class VoterView(Struct, frozen=True, kw_only=True):
+    """One voter."""
+
+    name: str
+    leads: bool
+    trouble: Annotated[str, Meta(description="why its vote does not count now; empty: it does")]
+
+
+class VoterList(Struct, frozen=True, kw_only=True):
+    """The voters, as the answering node knows them."""
+
+    voters: list[VoterView]
+    majority: Annotated[int, Meta(description="how many of them the cluster needs")]
+    may_fail: Annotated[int, Meta(description="how many more may fail without stopping it")]
+
+
+def _trouble(services: Services, name: str) -> str:
+    node, report = services.state().nodes.get(name), services.newest_report(name)
+    if node is None or node.status in GONE:
+        return "it is down or cut off"
+    return report.condition.awaits if report and report.condition else ""
+
+
+async def get_voters(call: Call, query: Read) -> web.StreamResponse:
+    """The voters, and how many more of them may fail."""
+    raft = call.services.raft()
+    voters = [
+        VoterView(name=name, leads=name == raft.leader, trouble=_trouble(call.services, name))
+        for name in sorted(raft.voters)
+    ]
+    majority = len(voters) // 2 + 1
+    may_fail = max(0, sum(not one.trouble for one in voters) - majority)
+    return json_response(VoterList(voters=voters, majority=majority, may_fail=may_fail))
+
+
+async def put_voter(call: Call, query: Query) -> web.StreamResponse:
+    """Promote a learner once it has caught up. Promoting a voter changes nothing."""
+    return await _change(call, AddVoter(name=call.request.match_info["name"]))
+
+
+async def delete_voter(call: Call, query: Query) -> web.StreamResponse:
+    """Take a node's vote. One that runs goes on as a learner; one that is gone is forgotten."""
+    return await _change(call, RemoveVoter(name=call.request.match_info["name"]))
+
+
+async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResponse:
+    await limits.read_nothing(call.request, call.settings)
+    services, name = call.services, command.name
+    await services.read_barrier(call.settings.write_timeout_s)
+    if (early := levels.refusal(services.state().level, command)) is not None:
+        raise early
+    known = {*services.state().nodes, *services.raft().voters}
+    if name not in known:
+        raise NotFound(
+            f"There is no node '{name[:100]}'; there are: {', '.join(sorted(known)[:20])}. A new one first joins as a "
+            "learner: distroml-node --join."
+        )
+    await services.change_voters(name, votes=type(command) is AddVoter, timeout_s=CHANGE_TIMEOUT_S)
+    await proposed(call, command)
+    return await get_voters(call, Read())
+
+
+_ANSWERS = (Answer(200, "The voters", VoterList),)
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/cluster/voters",
+        name="getVoters",
+        summary="The voters, and how many more of them may fail",
+        tag="cluster",
+        access=Access.READ,
+        handler=get_voters,
+        stale_ok=True,
+        query=Read,
+        answers=_ANSWERS,
+    ),
+    *(
+        Route(
+            method=method,
+            path="/api/cluster/voters/{name}",
+            name=name,
+            summary=summary,
+            tag="cluster",
+            access=Access.CLUSTER_ADMIN,
+            handler=handler,
+            answers=_ANSWERS,
+            errors=(NotFound, Conflict, NotBuilt),
+            proposes=True,
+        )
+        for method, name, summary, handler in (
+            ("PUT", "addVoter", "Make a learner a voter", put_voter),
+            (
+                "DELETE",
+                "removeVoter",
+                "Take a node's vote, and forget it if it is gone",
+                delete_voter,
+            ),
+        )
+    ),
+)
