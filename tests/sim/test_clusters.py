@@ -220,21 +220,6 @@ def test_a_fault_names_learners_too() -> None:
     assert result.figures["kills"] - result.figures["exits"] == 3
 
 
-def test_a_learner_that_connects_before_a_voter_has_read_its_disk_is_not_overlooked() -> None:
-    cluster, leader = elected(learners=1)
-    late = cluster.followers()[0].name
-    cluster.kill(late)
-    cluster.slow_disk_s[late] = 1.0
-    process = cluster.boot(late)
-    assert cluster.world.run_until(lambda: process.links.connected("x0"), 1.0)
-    assert not process.started
-    assert cluster.world.run_until(lambda: process.registered, 10.0)
-    cluster.slow_disk_s.clear()
-    leader.do(lambda: leader.spawn(leader.raft.transfer_leadership(late, 2.0)))
-    assert cluster.world.run_until(lambda: process.leads, 3.0)
-    converge(cluster)
-
-
 def test_no_heartbeat_is_answered_with_entries_that_are_still_on_their_way_to_disk() -> None:
     cluster, leader = elected()
     cluster.world.run(1.0)

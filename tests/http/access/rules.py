@@ -128,6 +128,7 @@ getClusterResources        401      200  200    200   200  200
 getClusterNodes            401      200  200    200   200  200
 getClusterLeader           401      200  200    200   200  200
 getClusterDigest           401      200  200    200   200  200
+getVoters                  401      200  200    200   200  200
 transferLeadership         401      403  403    403   403  200
 getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
@@ -211,6 +212,8 @@ SAMPLES = {
     "createToken": Sample({"name": "ci", "roles": {"vision": "read"}}),
     "transferLeadership": Sample({"node": "a"}),
     "noteBackup": Sample(body={"at": 1.0, "index": 1, "with_files": False}),
+    "addVoter": Sample(path={"name": "a"}),
+    "removeVoter": Sample(path={"name": "a"}),
     "drainNode": Sample(path={"name": "a"}),
     "getDashboardFile": Sample(path={"name": "main.js"}),
 }
