@@ -15,9 +15,12 @@ from playwright.async_api import Route, expect
 from distroml.commands import FailGeneration
 from distroml.http.routes.job_records import MAX_METRIC_NAMES
 from distroml.model import Cause, FailureKind, JobStatus
+from distroml.model.inventory import Inventory
+from distroml.model.standing import Standing
+from distroml.reports import NodeReport
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
-from tests.http.node import Api, MemoryNode, log_line, metric, served
+from tests.http.node import Api, MemoryNode, Observed, log_line, metric, served
 from tests.http.test_jobs import finish
 from tests.http.test_recovery_metrics import TIMING
 from tests.http.test_streams import running
@@ -205,3 +208,16 @@ async def test_after_429_the_page_waits_as_long_as_it_was_told(api: Api, tab: Ta
     await tab.page.unroute_all()
     await tab.page.clock.fast_forward("10:00")
     await tab.shows("No jobs yet")
+
+
+async def test_a_node_shows_its_labels_and_why_it_is_set_aside(api: Api, tab: Tab) -> None:
+    has = Inventory(labels={"gpu": "a100"})
+    report = NodeReport(node="z", incarnation=1, sequence=1, at=0.0, slots=4, inventory=has)
+    api.node.register("z")
+    api.node.reports["z"] = Observed(report)
+    nodes = api.node.state().nodes
+    nodes["z"] = replace(nodes["z"], standing=Standing(aside_for=("*",)))
+    await tab.page.goto(f"{api.base}/#/")
+    await tab.page.reload()
+    await tab.shows("gpu=a100")
+    await tab.shows("set aside: different jobs failed here")

@@ -40,3 +40,9 @@ def test_it_grows_at_once_and_shrinks_after_the_delay_also_after_a_restart():
     stabilization = Stabilization(300)
     needs = {0: 1, 10: 5, 200: 2, 311: 1, 501: 1}
     assert [stabilization.target(3, need, at) for at, need in needs.items()] == [3, 5, 5, 2, 1]
+
+
+def test_learners_make_up_for_nodes_that_are_set_aside():
+    aside = {"projects": ["*"]}
+    nodes = [Node(name="gpu", status=NodeStatus.ALIVE, slots=8, set_aside=aside)]
+    assert needed(BOUNDS, 1, 2, [*nodes, learner(0, set_aside=aside)], set()) == 2

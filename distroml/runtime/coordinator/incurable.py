@@ -46,8 +46,8 @@ _MOMENTARY = re.compile(
 )
 """Error messages that indicate a transient fault."""
 _OF_A_HOST = re.compile(
-    r"\bnode\b|no such file|not found|not exist|is missing|no files|permission|pip install|\bimport|no module"
-    r"|cannot be (read|opened|listed)",
+    r"\bnodes?\b|no (such )?file|neither a file|not found|not exist|is missing|permission|pip install|\bimport|no module"
+    r"|(cannot|could not) be (read|opened|listed|run|started)",
     re.IGNORECASE,
 )
 """What a refusal says if it is about something that another host may have."""

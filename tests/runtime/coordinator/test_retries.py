@@ -48,7 +48,13 @@ def started(nodes: str, on: str = "a", *, busy: str = "", **fields: Any) -> Scen
 
 
 @pytest.mark.parametrize(
-    "how", [LOST_MOUNT, "InvalidSpec: entrypoint: there is no module 'train'.", "ValueError: no"]
+    "how",
+    [
+        LOST_MOUNT,
+        "InvalidSpec: entrypoint: there is no module 'train'.",
+        "InvalidSpec: script: there is no file '/mnt/train.py'.",
+        "ValueError: no",
+    ],
 )
 def test_an_error_ends_a_job_once_it_has_come_on_all_hosts(how: str) -> None:
     scene = started("abc")

@@ -346,7 +346,7 @@ RECORDS = """
     sys.exit(3)
 """
 BAD = {
-    "no file": ("", "python trian.py", "no file 'trian.py'", 1),
+    "no file": ("", "python trian.py", "no file 'trian.py'", 3),
     "no command": ("", "trainer --now", "no command 'trainer'", 3),
     "no such python": ("", "python3.99 train.py", "Install that Python", 3),
     "no package": ("import not_there", "train.py", "--environment", 3),
