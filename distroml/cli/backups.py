@@ -12,7 +12,7 @@ from distroml.client.sizes import size
 from distroml.errors import Conflict, InvalidRequest, NotFound, StoreError
 from distroml.text.quantities import counted
 
-NEVER_IN_IT = "the values of secrets, certificates and keys, the nodes' settings, and what is in buckets or databases"
+NEVER_IN_IT = "the values of secrets, certificates and keys, the nodes' settings, files of forgotten jobs, and what is in buckets or databases"
 
 
 def backup(

@@ -18,10 +18,10 @@ from distroml import trees
 from distroml.config.checked import NodeConfig
 from distroml.consensus.disk import RealDisk, write_atomically
 from distroml.consensus.state import ClusterState
+from distroml.durable import sync_directory
 from distroml.node.backup_files import trees_on_disks
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.disk import Disk
-from distroml.runtime.checkpoint.stores.publishing import sync_directory
 from distroml.runtime.history.records import valid_id
 
 DIRECTORY = "unlisted"

@@ -142,4 +142,4 @@ async def ended(cluster: LocalCluster, node: LocalNode) -> int | None:
 
 async def voters(cluster: LocalCluster) -> list[str]:
     async with cluster.client() as client:
-        return sorted((await client.leader())["voters"])
+        return [one["name"] for one in (await client.voters())["voters"]]

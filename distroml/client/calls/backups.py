@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.client.calls.base import Calls, blocking
 from distroml.client.responses import Json
+from distroml.durable import replace_durably
 from distroml.errors import InvalidRequest, NotBuilt, StoreError, Unavailable
 
 if TYPE_CHECKING:
@@ -86,14 +87,4 @@ def _target_of(path: str | os.PathLike[str], force: bool) -> Path:
 
 def _publish(fetched: Path, target: Path) -> None:
     fetched.chmod(0o600)
-    _sync(fetched)
-    fetched.replace(target)
-    _sync(target.parent)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    replace_durably(fetched, target)

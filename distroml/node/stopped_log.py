@@ -1,0 +1,60 @@
+"""What the log of a node says while the node does not run. Blocking."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from distroml.commands import decode_entry
+from distroml.config.checked import NodeConfig
+from distroml.consensus.refounding import read_log
+from distroml.consensus.replica import Replica
+from distroml.consensus.state import ClusterState
+from distroml.errors import ConfigError
+from distroml.model.backups import Refounding
+
+
+class StoppedLog(Struct, frozen=True, kw_only=True):
+    """With all of its entries applied: those that it does not know to be committed may have been acknowledged."""
+
+    state: ClusterState
+    last_index: int
+    last_term: int
+    last_at: float
+    """When its last command was proposed."""
+    unconfirmed: int
+    """Commands that it does not know to be committed."""
+    epoch: int
+    voters: tuple[str, ...]
+
+    def refounding(self, request: str) -> Refounding | None:
+        return next((one for one in self.state.refoundings if one.request == request), None)
+
+
+def stopped_log(config: NodeConfig) -> StoppedLog | None:
+    """None if there is none, or nothing is in it. Raises what a start raises for a damaged one."""
+    directory = config.data_dir / "raft"
+    if not directory.exists():
+        return None
+    log = read_log(directory, cluster_id=config.settings.cluster_id, name=config.name)
+    if log.snapshot is None and not log.entries:
+        return None
+    replica = Replica()
+    if log.snapshot is not None:
+        try:
+            replica.restore(log.snapshot.index, log.snapshot.blob)
+        except ValueError as error:
+            raise ConfigError(f"{directory} cannot be read: {error}.", field="data_dir") from None
+    for index, data in log.entries:
+        replica.apply(index, data)
+    state = replica.state
+    times = [one.changed_at for one in state.jobs.values()]
+    times += [one.changed_at for one in state.nodes.values()]
+    return StoppedLog(
+        state=state,
+        last_index=log.last_index,
+        last_term=log.last_term,
+        last_at=decode_entry(log.entries[-1][1]).at if log.entries else max(times, default=0.0),
+        unconfirmed=sum(index > log.known_committed for index, _ in log.entries),
+        epoch=log.epoch,
+        voters=log.voters or tuple(config.voters),
+    )

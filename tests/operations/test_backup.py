@@ -1,0 +1,224 @@
+"""``docs/operations/backup.md``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distroml import trees
+from distroml.client import AsyncClient
+from distroml.errors import NotFound, PermissionDenied
+from distroml.local_cluster import LocalCluster, LocalNode
+from tests.integration.conftest import StartCluster
+from tests.integration.jobs import SLOW_NODES, long_spec, until_status
+from tests.operations.procedures import Procedure, ended, voters
+
+pytestmark = pytest.mark.slow
+
+GATED = "tests.integration.gated:Gated"
+SCRIPT = """
+import os, time
+from pathlib import Path
+
+saved = Path("step.txt")
+step = int(saved.read_text()) if saved.exists() else 0
+print("begins at", step, flush=True)
+while step < 40:
+    if (gate := int(Path(os.environ["GATE"]).read_text() or 0)) > step:
+        saved.write_text(str(step := min(gate, 40)))
+    time.sleep(0.05)
+"""
+
+
+async def until_saved(cluster: LocalCluster, client: AsyncClient, job_id: str, step: int) -> None:
+    await cluster.until(
+        lambda: client.checkpoints(job_id),
+        lambda answer: step in [one["step"] for one in answer["checkpoints"]],
+        f"the checkpoint of step {step}",
+        timeout_s=90.0,
+    )
+
+
+async def until_written(cluster: LocalCluster, client: AsyncClient, job_id: str, text: str) -> None:
+    async def kept() -> str:
+        await client.download_file(job_id, "step.txt", cluster.directory / "got")
+        return (cluster.directory / "got").read_text()
+
+    await cluster.until(kept, text.__eq__, f"the script to save {text}", timeout_s=60.0)
+
+
+async def rejoin(cluster: LocalCluster, founder: LocalNode, node: LocalNode) -> None:
+    local = {"/var/lib/distroml": node.data_dir, "a": founder.name, "b": node.name}
+    local |= {"gpu-1:7101": founder.peer_address, "gpu-2:7101": node.peer_address}
+    node.drop_flag("--peers")
+    with Procedure("operations/backup.md", "Bringing the others back", cluster, local) as page:
+        await page.run("mv")
+        await page.start(node.name)
+        await page.run("distroml voter add")
+
+
+async def test_jobs_go_on_from_a_backup_and_later_files_stay(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
+    (gate := tmp_path / "gate").write_text("15")
+    for name in ("code", "bucket"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "code/train.py").write_text(SCRIPT)
+    bucket = f"file://{tmp_path}/bucket"
+
+    def spec(store: str) -> dict[str, Any]:
+        saving = {"every_n_steps": 10, "keep_last": 1, "store": store}
+        fields = {"checkpointing": saving, "max_restarts": 0, "env": {"GATE": str(gate)}}
+        return long_spec(steps=40, workers=1, entrypoint=GATED, **fields)
+
+    async with (
+        start_cluster(slots=[3, 0, 0], auth=True, arguments=SLOW_NODES) as cluster,
+        cluster.client() as client,
+    ):
+        a, b, c = cluster.nodes.values()
+        script = {"script": "python train.py", "code": await client.upload_code(tmp_path / "code")}
+        script |= {"resources": {"workers": 1}, "env": {"GATE": str(gate)}, "max_restarts": 0}
+        specs = (spec("local"), spec(bucket), script | {"checkpointing": {"store": bucket}})
+        local, shared, scripted = [(await client.submit(one))["job_id"] for one in specs]
+        await until_saved(cluster, client, local, 10)
+        await until_saved(cluster, client, shared, 10)
+        await until_written(cluster, client, scripted, "15")
+        reader = await client.create_token("reader", roles={"default": "read"})
+        async with cluster.client(token=reader["token"]) as other:
+            with pytest.raises(PermissionDenied):
+                await other.backup(tmp_path / "stolen.tar")
+
+        # The node that is asked has nothing itself.
+        for directory in c.store_dir.iterdir():
+            shutil.rmtree(directory)
+        with Procedure("operations/backup.md", "Making a backup", cluster) as page:
+            assert "Not in it: the values of secrets" in await page.run(DISTROML_URL=c.url)
+            assert "verified" in await page.run(DISTROML_URL="http://127.0.0.1:1")
+            assert json.loads(await page.run("tar"))["jobs"] == 3
+        assert (cluster.directory / "cluster.tar").stat().st_mode & 0o777 == 0o600
+        assert "begin-backup" in str(await client.audit())
+
+        # The cluster goes on, to the results of calm runs, and is lost.
+        await client.revoke_token(reader["token_id"])
+        gate.write_text("40")
+        calm = {one: await client.wait(one, timeout_s=90) for one in (local, shared, scripted)}
+        (tmp_path / "code/later.txt").write_text("later")
+        later = await client.submit(script | {"code": await client.upload_code(tmp_path / "code")})
+        await client.wait(later["job_id"], timeout_s=90)
+        await cluster.until(
+            lambda: asyncio.to_thread((b.data_dir / "history" / later["job_id"]).exists),
+            bool,
+            "logs",
+        )
+        for node in (a, b, c):
+            node.power_off()
+        blob = trees.name_of(b"later")
+        shutil.copy(cluster.copies(f"blobs/{blob}")[0], tmp_path / blob)
+        shutil.copy(tmp_path / blob, b.store_dir / "blobs")
+        shutil.rmtree(a.data_dir)
+        shutil.rmtree(
+            tmp_path
+            / "bucket"
+            / shared
+            / calm[shared]["run_id"]
+            / "checkpoints/ckpt_step_00000010",
+            True,
+        )
+
+        places = {"gpu-1:7101": a.peer_address, "cluster.tar": cluster.directory / "cluster.tar"}
+        with Procedure("operations/backup.md", "Restoring", cluster, places) as page:
+            await page.start("a")
+        for job_id, source in ((local, 10), (shared, 40)):
+            job = await until_status(cluster, client, job_id, "COMPLETED", "FAILED")
+            assert job["result"], job["reason"]
+            assert job["result"]["state_digest"] == calm[job_id]["result"]["state_digest"]
+            (incident,) = (await client.incidents(job_id))["incidents"]
+            assert "restored from its backup" in incident["reason"]
+            assert incident["resume_step"] == source
+        await until_status(cluster, client, scripted, "COMPLETED")
+        said = str(await client.logs(scripted))
+        assert "begins at 0" in said
+        assert "begins at 15" in said
+        with pytest.raises(NotFound):
+            await client.job(later["job_id"])
+        async with cluster.client(token=reader["token"]) as other:
+            assert (await other.whoami())["name"] == "reader"
+
+        await client.label(local, notes="after the restore")
+        await a.stop()
+        a.start()
+        await cluster.wait_ready("a")
+        assert (await client.job(local))["notes"] == "after the restore"
+
+        await rejoin(cluster, a, b)
+        assert await voters(cluster) == ["a", "b"]
+        assert any((b.data_dir / "unlisted" / later["job_id"]).iterdir())
+        kept = b.store_dir / "unlisted" / blob
+        await cluster.until(
+            lambda: asyncio.to_thread(kept.exists), bool, "the later code to be kept"
+        )
+
+
+async def test_a_backup_says_which_files_no_node_gave(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/train.py").write_text(SCRIPT)
+    async with start_cluster(nodes=1, slots=0) as cluster, cluster.client() as client:
+        code = await client.upload_code(tmp_path / "code")
+        job = await client.submit({"script": "python train.py", "code": code})
+        cluster.copies(f"blobs/{trees.name_of(SCRIPT.encode())}")[0].write_text("rotten")
+        with Procedure("operations/backup.md", "Making a backup", cluster) as page:
+            for _ in range(2):
+                assert f"Missing: job {job['job_id']}" in await page.run(exit_code=74)
+            await page.run("tar")
+        with tarfile.open(cluster.directory / "cluster.tar") as archive:
+            assert f"store/blobs/{code}" in archive.getnames()
+
+
+@pytest.mark.quick("voter")
+@pytest.mark.parametrize("name", ["c", "l1"], ids=["voter", "learner"])
+async def test_one_survivor_revives_the_cluster_and_fences_the_old_voters(
+    start_cluster: StartCluster, name: str
+) -> None:
+    async with (
+        start_cluster(learners=name == "l1", slots=0) as cluster,
+        cluster.client(name) as client,
+    ):
+        a, b, survivor = (cluster.nodes[one] for one in ("a", "b", name))
+        first = (await client.submit({}))["job_id"]
+        survivor.kill()
+        with Procedure("operations/backup.md", "Reviving from one survivor", cluster) as page:
+            assert await ended(cluster, await page.start(name, ready=False)) == 0
+            said = survivor.log_tail()
+            assert "It has 1 job." in said
+            page.local["CODE"] = said.split()[-1]
+            assert await ended(cluster, await page.start(name, ready=False)) == 2
+        assert "not revived while these voters run: a, b" in survivor.log_tail()
+
+        async with cluster.client("a") as old:
+            lost = (await old.submit({}))["job_id"]
+        for node in cluster.nodes.values():
+            node.kill()
+        survivor.start()
+        await cluster.wait_ready(name)
+        second = (await client.submit({}))["job_id"]
+        assert await voters(cluster) == [name]
+
+        for node in (a, b):  # a majority of the old voters
+            node.start()
+        for node in (a, b):
+            assert await ended(cluster, node) == 1
+        await survivor.stop()
+        survivor.start()
+        await cluster.wait_ready(name)
+        await rejoin(cluster, survivor, b)
+        async with cluster.client("b") as rejoined:
+            known = {job["job_id"] for job in (await rejoined.jobs())["jobs"]}
+        assert known == {first, second}, lost
