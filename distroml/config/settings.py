@@ -185,6 +185,19 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     cluster_id: Annotated[str, Meta(description="nodes of another cluster id are refused")] = (
         "distroml"
     )
+    restore: Annotated[
+        str,
+        Meta(
+            description="found a cluster from this backup, with this node as its only voter; a restart does not do it again"
+        ),
+    ] = ""
+    revive: Annotated[
+        str,
+        Meta(
+            description="revive a cluster that has lost its majority from this node: 'show' says what may be missing, and "
+            "prints the code to give here"
+        ),
+    ] = ""
     election_timeout_ms: Annotated[
         int,
         Meta(

@@ -30,6 +30,7 @@ _PATHS = frozenset(
         "store_dir",
         "data_cache_dir",
         "secrets_dir",
+        "restore",
         "notice_file",
         "s3_credentials_file",
         "cluster_key_file",

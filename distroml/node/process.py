@@ -19,6 +19,7 @@ from distroml.consensus.raft_types import ConsensusError
 from distroml.errors import ConfigError
 from distroml.host import open_files
 from distroml.host.orphans import is_first_process, reap_orphans
+from distroml.node.disaster import recover
 from distroml.node.endings import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
 from distroml.node.json_logs import JsonFormatter, log_as_json, usage_errors_logged
 from distroml.node.lifecycle import Node
@@ -51,6 +52,7 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
     at_least = 1
     try:
         directory.claim_store(config.store_dir)
+        await asyncio.to_thread(recover, config)
         while not stop.is_set():
             try:
                 with directory_errors(config):
