@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from distroml.consensus.comparison import EVERY_S, Comparison
+from distroml.consensus.comparison import EVERY_S, REST_S, Comparison
 
 
 def test_all_nodes_choose_the_same_entries_whenever_they_started() -> None:
@@ -61,3 +61,47 @@ def test_nodes_at_different_places_in_the_log_are_not_compared() -> None:
     one.heard("b", 16, "y")
     one.heard("c", 0, "")
     assert (one.differing, one.newest) == ({}, (17, "x"))
+
+
+def among(**digests: str) -> Comparison:
+    """The comparison of node a, whose digest is 'ours'."""
+    one = Comparison()
+    one.made(7, "ours")
+    for node, digest in digests.items():
+        one.heard(node, 7, digest)
+    return one
+
+
+@pytest.mark.parametrize(
+    ("digests", "outvoted"),
+    [
+        ({"b": "ours", "c": "ours", "learner": "other"}, None),
+        ({"b": "ours", "c": "other"}, None),
+        ({"c": "other"}, False),
+        ({"b": "third", "c": "other"}, False),
+        ({"b": "other", "c": "other"}, True),
+    ],
+)
+def test_a_node_answers_unless_a_voter_differs_and_no_majority_backs_it(
+    digests: dict[str, str], outvoted: bool | None
+) -> None:
+    dissent = among(**digests).dissent("a", "abc")
+    assert (dissent and dissent.outvoted) is outvoted
+
+
+def test_an_earlier_agreement_backs_nobody() -> None:
+    one = among(b="ours", c="ours")
+    one.made(9, "ours")
+    one.heard("c", 9, "other")
+    assert one.dissent("a", "abc") is not None
+
+
+def test_a_state_at_rest_is_compared_once_and_not_too_often() -> None:
+    one = Comparison()
+    assert not one.due_at_rest(7, 0.0)
+    assert one.due_at_rest(7, REST_S)
+    one.made(7, "ours")
+    assert not one.due_at_rest(7, REST_S + 1)
+    assert not one.due_at_rest(8, REST_S + 2)
+    assert not one.due_at_rest(8, EVERY_S)
+    assert one.due_at_rest(8, EVERY_S + REST_S)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from distroml.commands import Entry, Outcome, SubmitJob
 from distroml.consensus.library_fields import LEADER
-from distroml.consensus.membership import MEMBERS, membership_in
+from distroml.consensus.membership import MEMBERS, membership_entry, membership_in
 from distroml.consensus.messages import REGULAR, AppendReply, Message, RequestVote, VoteGranted
 from distroml.consensus.raft_core import Turn
 from distroml.consensus.raft_log import AppendRecords, EntryRecord, LogImage, TruncateRecord
@@ -253,6 +253,11 @@ class Checker:
         """Replicas are deterministic, so snapshots of one index have the same bytes everywhere."""
         taken = snapshot.index != process.seen.restored
         self.counts["snapshots taken" if taken else "snapshots installed"] += 1
+        last = getattr(snapshot, "membership", None)
+        if last and last.voters:  # a turn may commit it and trim it from the log
+            self.committed.setdefault(
+                last.index, (membership_entry(last), last.term, process.core.raft.term)
+            )
         known = self.snapshots.setdefault(snapshot.index, snapshot.sha256)
         if known != snapshot.sha256:
             self._fail(f"{process.name}: its snapshot of {snapshot.index} differs from another's")
