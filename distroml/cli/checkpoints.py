@@ -1,4 +1,4 @@
-"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints."""
+"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints; free those of forgotten jobs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from distroml.cli.choosing import Project, Switch, chosen_project
 from distroml.cli.context import (
     Ctx,
     JobReference,
@@ -278,6 +279,7 @@ def import_(
     job: str | None = None,
     verify: bool = False,
     project: str | None = None,
+    from_project: str | None = None,
     ctx: Ctx,
 ) -> int:
     """Register the checkpoints that a store has, as those of jobs which have ended; for when a cluster is lost.
@@ -285,10 +287,13 @@ def import_(
     Args:
         job: only those of the job with this id.
         verify: read every byte first, and leave out what does not match.
-        project: the project that gets the jobs, if not the default one.
+        project: only this project's jobs; it also gets those of which the store names none.
+        from_project: give the jobs of this project, and no others, to --project.
     """
     answer = ctx.run(
-        lambda client: client.import_checkpoints(store, job=job, verify=verify, project=project)
+        lambda client: client.import_checkpoints(
+            store, job=job, verify=verify, project=project, from_project=from_project
+        )
     )
     if ctx.json:
         print_json(answer)
@@ -299,18 +304,80 @@ def import_(
             one["run_id"],
             len(one["steps"]),
             max(one["steps"], default="-"),
+            answer.get("projects", {}).get(one["job_id"], "-"),
             one["problem"],
         )
         for one in answer["jobs"]
     ]
     print_table(
-        ("JOB", "RUN", "CHECKPOINTS", "NEWEST", "PROBLEM"),
+        ("JOB", "RUN", "CHECKPOINTS", "NEWEST", "PROJECT", "PROBLEM"),
         rows,
-        empty=f"{store} has no checkpoints.",
+        empty=f"{store} has no checkpoints{f' of project {from_project!r}' if from_project else ''}.",
         right=("CHECKPOINTS", "NEWEST"),
     )
     for one in answer["unusable"]:
         note(f"left out: {one['directory']}: {one['reason']}")
+    for job_id in answer.get("assumed", ()):
+        note(
+            f"{job_id}: its checkpoints name no project; '{answer['projects'][job_id]}' was assumed"
+        )
+    return 0
+
+
+@checkpoint.command(sort_key=7)
+def leftovers(*, project: Project = None, ctx: Ctx) -> int:
+    """List the files that removed jobs have left in stores. They count against their project's quota."""
+    answer = ctx.run(lambda client: client.leftovers(project=chosen_project(project)))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    rows = [
+        (
+            one["job_id"],
+            one["name"],
+            one["project"],
+            size(one["size_bytes"]) if one["size_bytes"] else "being deleted",
+            local_time(one["forgotten_at"]),
+            one["store"],
+        )
+        for one in answer["leftovers"]
+    ]
+    print_table(
+        ("JOB", "NAME", "PROJECT", "SIZE", "REMOVED", "STORE"),
+        rows,
+        empty="No removed job has left files.",
+        right=("SIZE",),
+    )
+    return 0
+
+
+@checkpoint.command(sort_key=8)
+def free(
+    *job_ids: Annotated[str, Parameter(name="ID", help="as 'checkpoint leftovers' lists it")],
+    everything: Annotated[Switch, Parameter(name="--all")] = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> int:
+    """Delete the files that removed jobs have left, for good.
+
+    Args:
+        everything: those of all removed jobs, in the projects where you may submit.
+    """
+    if bool(job_ids) == everything:
+        raise InvalidRequest(
+            "Name removed jobs, or say --all; 'distroml checkpoint leftovers' lists them."
+        )
+    within = chosen_project(project)
+    answer = ctx.run(lambda client: client.free_leftovers(*job_ids, all=everything, project=within))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    for job_id in answer["in_use"]:
+        note(f"{job_id} stays: a job that has not ended begins with its checkpoint")
+    count = len(answer["jobs"])
+    say(
+        f"Freed {size(answer['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files go soon."
+    )
     return 0
 
 

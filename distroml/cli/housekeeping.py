@@ -65,7 +65,7 @@ def purge(
     dry_run: Switch = False,
     ctx: Ctx,
 ) -> int:
-    """Forget the ended jobs that meet all given conditions. Active jobs stay.
+    """Forget the ended jobs that meet all given conditions. Active jobs stay; so do files, see 'checkpoint free'.
 
     Args:
         older_than: only jobs that ended at least so long ago, such as 12h or 30d.

@@ -320,6 +320,52 @@ class TestImport:
             assert node.job(begun["job_id"]).initial is not None
             assert (await client.import_checkpoints("local", job="other"))["jobs"] == []
 
+    @pytest.mark.parametrize(
+        ("named", "options", "project", "problem"),
+        [
+            (["speech"], {}, "speech", ""),
+            (["speech"], {"project": "speech"}, "speech", ""),
+            (["", "speech"], {"project": "vision"}, None, "it belongs to project 'speech'"),
+            (["speech"], {"project": "vision", "from_project": "speech"}, "vision", ""),
+            (["robots"], {}, None, "which this cluster does not have"),
+            (["speech", "vision"], {"project": "vision"}, None, "several projects"),
+            ([""], {"project": "vision"}, "vision", ""),
+            ([""], {}, "default", ""),
+        ],
+    )
+    async def test_a_job_changes_its_project_only_if_both_are_named(
+        self,
+        api: Api,
+        node: MemoryNode,
+        store: FileStore,
+        named: list[str],
+        options: dict[str, str],
+        project: str | None,
+        problem: str,
+    ) -> None:
+        for step, name in enumerate(named, 1):
+            committed(store, step, project=name)
+        async with AsyncClient(api.base) as client:
+            for name in ("vision", "speech"):
+                await client.create_project(name)
+            other = await client.import_checkpoints("local", project="vision", from_project="x")
+            assert other["jobs"] == []
+            answer = await client.import_checkpoints("local", **options)
+        assert problem in answer["jobs"][0]["problem"]
+        assert answer["projects"].get(JOB) == project
+        assert [job.project for job in node.state().jobs.values()] == ([project] if project else [])
+        assert answer["assumed"] == ([] if any(named) else [JOB])
+
+    async def test_the_cluster_remembers_whose_old_files_a_removed_job_has_left(
+        self, api: Api, saved: list[Checkpoint]
+    ) -> None:
+        async with AsyncClient(api.base) as client:
+            await client.create_project("vision")
+            await client.cancel(JOB)
+            await client.remove(JOB)
+            (one,) = (await client.import_checkpoints("local", project="vision"))["jobs"]
+            assert "it belongs to project 'default'" in one["problem"]
+
     async def test_a_job_that_is_known_is_left_as_it_is(
         self, api: Api, saved: list[Checkpoint]
     ) -> None:
@@ -335,6 +381,7 @@ class TestImport:
             ("{}", 400, "store"),
             ('{"store": ""}', 400, "store"),
             ('{"store": "local", "what": 1}', 400, "what"),
+            ('{"store": "local", "from_project": "speech"}', 400, "project"),
             ('{"store": "ftp://x"}', 422, "store"),
             ('{"store": "nowhere"}', 422, "store"),
         ],

@@ -115,6 +115,7 @@ class CheckpointCalls(JobCalls):
         job: str | None = None,
         verify: bool = False,
         project: str | None = None,
+        from_project: str | None = None,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> Json:
         """Register the checkpoints that a store has, as those of jobs which have ended; may be repeated.
@@ -123,13 +124,32 @@ class CheckpointCalls(JobCalls):
             store: as in a spec's ``checkpointing.store``.
             job: only this one's.
             verify: read every byte first, and leave out what does not match.
-            project: the project that gets the jobs, if not the default one.
+            project: only this project's jobs; it also gets those of which the store names none.
+            from_project: give the jobs of this project, and no others, to ``project``.
         """
-        named = {} if project is None else {"project": project}  # older nodes know no such field
+        given = {"project": project, "from_project": from_project}  # older nodes know neither
+        named = {name: value for name, value in given.items() if value is not None}
         body = msgspec.json.encode({"store": store, "job": job, "verify": verify, **named})
         return await self._transport.call(
             "POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s
         )
+
+    async def leftovers(self, *, project: str | None = None) -> Json:
+        """The files that forgotten jobs have left in stores; they count against their project's quota."""
+        query = {"project": project}
+        return await self._transport.call("GET", "/api/checkpoints/leftovers", params=query)
+
+    async def free_leftovers(
+        self, *job_ids: str, all: bool = False, project: str | None = None
+    ) -> Json:
+        """Delete the files of these forgotten jobs for good, or of ``all``.
+
+        Raises:
+            NotFound: no files of such a job are known.
+            Conflict: a job begins with one of its checkpoints.
+        """
+        body = msgspec.json.encode({"jobs": job_ids, "all": all, "project": project})
+        return await self._transport.call("POST", "/api/checkpoints/free", body=body)
 
 
 class BlockingCheckpointCalls:
@@ -143,6 +163,8 @@ class BlockingCheckpointCalls:
     verify_checkpoint = blocking(CheckpointCalls.verify_checkpoint)
     export_checkpoint = blocking(CheckpointCalls.export_checkpoint)
     import_checkpoints = blocking(CheckpointCalls.import_checkpoints)
+    leftovers = blocking(CheckpointCalls.leftovers)
+    free_leftovers = blocking(CheckpointCalls.free_leftovers)
 
 
 def _answering(page: Json, job: Json, request: int, *, ended: bool) -> Json | None:

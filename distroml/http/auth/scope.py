@@ -55,6 +55,7 @@ class ScopedServices:
         fields["dataset_tasks"] = _Filtered(
             whole.dataset_tasks, lambda _, one: one.project in roles
         )
+        fields["leftovers"] = _Filtered(whole.leftovers, lambda _, one: one.project in roles)
         return _ScopedState(**fields, cluster_slots_used=whole.slots_used)
 
     def job(self, job_id: str) -> Job | None:

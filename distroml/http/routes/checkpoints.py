@@ -24,6 +24,7 @@ from distroml.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckp
 from distroml.errors import (
     Conflict,
     CorruptCheckpoint,
+    InvalidRequest,
     NotFound,
     StoreError,
     Unavailable,
@@ -39,8 +40,8 @@ from distroml.http.views import checkpoints as views
 from distroml.http.views import jobs as job_views
 from distroml.http.writes import body_as, proposed, replayed, write_of
 from distroml.model import Checkpoint, Job
-from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.checkpoint.examination import Found
+from distroml.runtime.checkpoint.ownership import destination, owners_of
 from distroml.spec import Checkpointing, JobSpec, Name
 from distroml.store_urls import parse_store
 
@@ -74,7 +75,26 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     verify: Annotated[
         bool, Meta(description="read every byte first, and leave out what does not match")
     ] = False
-    project: Annotated[Name, Meta(description="the project that gets the jobs")] = DEFAULT_PROJECT
+    project: (
+        Annotated[
+            Name,
+            Meta(
+                description="only this project's jobs; it also gets those of which the store names none"
+            ),
+        ]
+        | None
+    ) = None
+    from_project: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=63,
+                description="give the jobs of this project, and no others, to 'project'",
+            ),
+        ]
+        | None
+    ) = None
 
 
 # --- reads -------------------------------------------------------------------------------------------------------
@@ -222,10 +242,12 @@ async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
     """Register the checkpoints that a store has, as those of jobs which have ended.
 
     For when all data directories of a cluster are lost: ``init_from`` can then use them. Repeating it adds what is
-    new. A job that this cluster knows as its own is left as it is.
+    new. A job that this cluster knows as its own is left as it is. Each job goes to the project that its files name.
     """
     wanted = await body_as(call, ImportRequest)
     parse_store(wanted.store, "store")
+    if wanted.from_project is not None and wanted.project is None:
+        raise InvalidRequest("from_project needs the project that gets its jobs.", field="project")
     project_of(call, Role.ADMIN, wanted.project)
     return await patient_answer(call, _import(call, wanted))
 
@@ -233,26 +255,44 @@ async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
 async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
     survey = await call.services.files.survey(wanted.store, thorough=wanted.verify)
     shown: list[views.ImportedJobView] = []
+    projects: dict[str, str] = {}
+    assumed: list[str] = []
     of_run = sorted(survey.found, key=lambda one: (one.job_id, one.run_id, one.checkpoint.step))
     for (job_id, run_id), group in groupby(of_run, key=lambda one: (one.job_id, one.run_id)):
-        if wanted.job in (None, job_id):
-            shown.append(await _import_run(call, wanted, job_id, run_id, list(group)))
+        found, state = list(group), call.services.state()
+        owners = owners_of(state, job_id, (one.project for one in found))
+        if wanted.job not in (None, job_id) or wanted.from_project not in (None, *owners):
+            continue
+        to = destination(state, owners, wanted.project, wanted.from_project)
+        view = views.ImportedJobView(job_id=job_id, run_id=run_id, steps=[], problem=to.problem)
+        if to.project:
+            view = await _import_run(call, wanted, to.project, job_id, run_id, found)
+        if view.steps:
+            projects[job_id] = to.project
+            assumed += [job_id] if to.assumed else []
+        shown.append(view)
     unusable = [
         views.UnusableView(directory=one.directory, reason=one.reason)
         for one in survey.unusable
         if wanted.job is None or one.directory.startswith(f"{wanted.job}/")
     ]
-    return views.ImportView(store=wanted.store, jobs=shown, unusable=unusable)
+    return views.ImportView(
+        store=wanted.store, jobs=shown, unusable=unusable, projects=projects, assumed=assumed
+    )
 
 
 async def _import_run(
-    call: Call, wanted: ImportRequest, job_id: str, run_id: str, found: list[Found]
+    call: Call, wanted: ImportRequest, project: str, job_id: str, run_id: str, found: list[Found]
 ) -> views.ImportedJobView:
     """One entry per batch; a crash in between is repaired by the next import."""
     at, steps = time.time(), [one.checkpoint.step for one in found]
     spec = JobSpec(
-        name="imported", checkpointing=Checkpointing(store=wanted.store), project=wanted.project
+        name="imported", checkpointing=Checkpointing(store=wanted.store), project=project
     )
+    if wanted.from_project is not None:
+        spec = replace(
+            spec, notes=f"Given to this project by an import from project '{wanted.from_project}'."
+        )
     problem = ""
     for batch in _batches([replace(one.checkpoint, committed_at=at) for one in found]):
         command = ImportCheckpoints(job_id=job_id, run_id=run_id, spec=spec, checkpoints=batch)

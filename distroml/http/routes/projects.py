@@ -12,6 +12,7 @@ from distroml.accounts import Role
 from distroml.commands import Outcome
 from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
 from distroml.consensus.state import ClusterState
+from distroml.consensus.usage import stored_bytes
 from distroml.errors import InvalidSpec, NotBuilt, NotFound
 from distroml.http import limits
 from distroml.http.limits import Query, Read
@@ -85,10 +86,10 @@ async def _views(state: ClusterState, names: Iterable[str]) -> list[ProjectView]
     for job in state.jobs.values():
         if job.project in jobs:
             jobs[job.project].append(job)
-    views = []
+    views, left = [], stored_bytes((), state.leftovers.values())
     for project in filter(None, map(state.project, jobs)):
         await asyncio.sleep(0)  # a project may have thousands of jobs
-        views.append(project_view(project, jobs[project.name]))
+        views.append(project_view(project, jobs[project.name], left[project.name]))
     return views
 
 

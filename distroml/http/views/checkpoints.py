@@ -162,6 +162,8 @@ class ImportView(Struct, frozen=True, kw_only=True):
     store: str
     jobs: list[ImportedJobView]
     unusable: list[UnusableView]
+    projects: Annotated[dict[str, str], Meta(description="by job: the project that has it now")]
+    assumed: Annotated[list[str], Meta(description="the jobs of which the store names no project")]
 
 
 def diverged_metrics(job: Job, series: Series) -> dict[int, str]:

@@ -20,6 +20,8 @@ class UsageView(Struct, frozen=True, kw_only=True):
     gpus: int
     running_jobs: int
     stored_bytes: int
+    leftover_bytes: int
+    """The part of them that forgotten jobs have left."""
     queued_jobs: int
     paused_jobs: int
     jobs: int
@@ -38,13 +40,14 @@ class ProjectList(Struct, frozen=True):
     projects: list[ProjectView]
 
 
-def project_view(project: Project, jobs: Sequence[Job]) -> ProjectView:
-    """The document of a project that has these jobs."""
+def project_view(project: Project, jobs: Sequence[Job], leftover_bytes: int = 0) -> ProjectView:
+    """The document of a project that has these jobs, and so much of forgotten ones."""
     admitted = (usage_of(job) + spares_of(job) for job in jobs if job.status in ADMITTED)
     counts = Counter(job.status for job in jobs)
     usage = UsageView(
         **asdict(sum(admitted, Usage())),
-        stored_bytes=stored_bytes(jobs).total(),
+        stored_bytes=stored_bytes(jobs).total() + leftover_bytes,
+        leftover_bytes=leftover_bytes,
         queued_jobs=counts[JobStatus.QUEUED],
         paused_jobs=counts[JobStatus.PAUSED],
         jobs=len(jobs),

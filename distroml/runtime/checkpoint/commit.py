@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
+from msgspec import UNSET
 
 from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
@@ -54,6 +55,7 @@ def write_manifest(
     best_metric: str = "",
     store_name: str = LOCAL,
     scattered: bool = False,
+    project: str = "",
 ) -> Checkpoint:
     """Make the manifest of ``shards`` durable and return what the log should commit.
 
@@ -66,6 +68,7 @@ def write_manifest(
         best_metric: the metric whose value at this step is recorded, if the state has it.
         store_name: what specs call ``store``.
         scattered: see ``file_names``.
+        project: the job's; empty: the manifest names none.
 
     Raises:
         UnfitShards: they do not fit together.
@@ -78,7 +81,7 @@ def write_manifest(
     used = {record.file for header in headers.values() for record in header.note.references}
     try:
         referred = _by_file(partial(_read_referred, store, directory), sorted(used))
-        manifest = compose(generation, shards, headers, referred)
+        manifest = compose(generation, shards, headers, referred, project or UNSET)
     except ValueError as error:
         raise UnfitShards(f"The shards in {directory} do not fit together: {error}.") from None
     if (manifest.job_id, manifest.run_id) != (job_id, run_id):
@@ -89,7 +92,14 @@ def write_manifest(
             f"The manifest of the {len(manifest.tensors)} tensors and regions in {directory} would have {len(data)} "
             f"bytes, the limit is {MAX_MANIFEST_BYTES}; cut the model into fewer pieces."
         )
-    file = _put(store, directory, generation, data, scattered=scattered)
+    try:
+        file = _put(store, directory, generation, data, scattered=scattered)
+    except UnfitShards:
+        if not project:
+            raise
+        # An attempt before the cluster's level was raised may have written it without the project.
+        data = encode_manifest(msgspec.structs.replace(manifest, project=UNSET))
+        file = _put(store, directory, generation, data, scattered=scattered)
     finite = {shard.finite for shard in shards}
     return msgspec.structs.replace(
         record_of(manifest, directory, file, data, metric=best_metric),
@@ -106,7 +116,7 @@ def recover(
     """Rebuild the record of a checkpoint that is in no log from its directory.
 
     There is no committed hash of the manifest, so the manifest is checked against the shard
-    headers, whose hashes it holds. Only its generation cannot be checked, since headers omit it.
+    headers, whose hashes it holds. Only its generation and project cannot be checked, since headers omit them.
 
     Raises:
         CorruptCheckpoint: the manifest does not match the files; says where they differ.
@@ -133,7 +143,7 @@ def recover(
         referred = _by_file(
             partial(_read_referred, store, directory), [one.file for one in told.referred]
         )
-        found = encode_manifest(compose(told.generation, facts, headers, referred))
+        found = encode_manifest(compose(told.generation, facts, headers, referred, told.project))
         if found != data:
             raise ValueError("its tensors or values differ from those of its shards")
     except MissingFile as error:

@@ -29,6 +29,7 @@ from distroml.runtime.checkpoint.stores.interface import CheckpointStore, Missin
 
 MAX_FOUND = 10_000
 """Limit on the checkpoints in one survey; exceeding it is an error."""
+MAX_NAME_CHARACTERS = 63
 DEFAULT_METRIC = "loss"
 """The metric recorded for a discovered checkpoint, since the spec that chose one is lost."""
 
@@ -59,6 +60,8 @@ class Found(Struct, frozen=True, kw_only=True):
     job_id: str
     run_id: str
     checkpoint: Checkpoint
+    project: str = ""
+    """Empty if its manifest names none."""
 
 
 class Unusable(Struct, frozen=True, kw_only=True):
@@ -252,6 +255,7 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
     return Found(
         job_id=manifest.job_id,
         run_id=manifest.run_id,
+        project=(manifest.project or "")[:MAX_NAME_CHARACTERS],
         checkpoint=replace(
             record_of(manifest, directory, file, data, metric=DEFAULT_METRIC), store=name
         ),

@@ -77,6 +77,8 @@ class Manifest(Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     job_id: str
     run_id: str
+    project: str | UnsetType = UNSET
+    """Whose it is. Missing where a cluster below level 10 or a script by itself saved it."""
     generation: int
     step: int
     epoch: int
@@ -188,6 +190,7 @@ def compose(
     facts: Sequence[ShardFact],
     headers: Mapping[str, ShardHeader],
     referred: Mapping[str, ShardHeader] | None = None,
+    project: str | UnsetType = UNSET,
 ) -> Manifest:
     """Join the reported shards of one step into a manifest.
 
@@ -222,6 +225,7 @@ def compose(
         format=FORMAT if regions is UNSET else SHARDED_FORMAT,
         job_id=first.job_id,
         run_id=first.run_id,
+        project=project,
         generation=generation,
         step=first.step,
         epoch=first.cursor.epoch,

@@ -41,6 +41,8 @@ STORE_THREADS = 4
 """Per store."""
 WRITE_LIMIT_S = 120.0
 """How long one attempt may take, waiting for others at the same store included."""
+PROJECT_LEVEL = 10
+"""From it on, manifests name the project of their job."""
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -154,6 +156,9 @@ class Committer:
         directory = checkpoint_directory(effect.job_id, effect.run_id, effect.step)
         if self._is_deleting(directory):  # a shard that was found there may be about to be deleted
             raise StoreError(f"Old files in {directory} are still being deleted.")
+        state = self._state()
+        # Until then a leader of an older version may repeat this attempt, and must come to the same bytes.
+        job = state.jobs.get(effect.job_id) if state.level >= PROJECT_LEVEL else None
         checkpoint = await self._threads.run(
             effect.store,
             partial(
@@ -167,6 +172,7 @@ class Committer:
                 best_metric=effect.best_metric,
                 store_name=effect.store,
                 scattered=effect.store == LOCAL,
+                project=job.project if job else "",
             ),
             WRITE_LIMIT_S,
         )

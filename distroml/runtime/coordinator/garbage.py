@@ -14,7 +14,7 @@ unlisted directory is one of:
 - **orphaned**: the same for a run that has ended. Its generation is dead and the directory will
   never be complete; it is deleted after a grace period for inspection.
 
-Jobs unknown to the state are ignored: their data belongs to its owner. So are the directories of
+Jobs unknown to the state are ignored, unless their ``leftovers`` are to be deleted. So are the directories of
 imported jobs, unless removed by request: another cluster may be using them. Of a restored job, too,
 only what was removed or retired goes: the lost cluster may have saved further checkpoints.
 """
@@ -28,7 +28,9 @@ from msgspec import Struct
 
 from distroml.consensus.state import ClusterState
 from distroml.model import Job
+from distroml.model.leftovers import LEADER
 from distroml.runtime.checkpoint.manifest import checkpoints_directory
+from distroml.store_urls import LOCAL
 
 _DIRECTORY = re.compile(r"ckpt_step_(\d{8,12})\Z")
 
@@ -57,6 +59,20 @@ def begun_with(state: ClusterState) -> frozenset[str]:
     return frozenset(
         name for one in initial if one is not None for name in (one.directory, *one.refers_to)
     )
+
+
+def cleaner_of(store: str, node: str) -> str:
+    """What a node that cleans this store is called in a ``Deletion``."""
+    return node if store == LOCAL else LEADER
+
+
+def deletions_due(state: ClusterState, node: str) -> dict[str, list[str]]:
+    """By store: the forgotten jobs whose files this node has to delete, those in shared stores if it leads."""
+    due: dict[str, list[str]] = {}
+    for job_id, one in state.leftovers.items():
+        if one.deletion is not None and cleaner_of(one.store, node) in one.deletion.pending:
+            due.setdefault(one.store, []).append(job_id)
+    return due
 
 
 def needed(job: Job, begun: frozenset[str]) -> frozenset[str]:

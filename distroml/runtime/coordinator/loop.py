@@ -211,6 +211,7 @@ class Coordinator:
 
         That is the newest one, also when a newer one was removed.
         """
+        self._storage.note(events)
         if self._may_decide():
             self._clocks.note(events, time.monotonic())
         if not self._raft.is_leader:

@@ -6,12 +6,13 @@ still (``scheduler``), each run outgrows the quota by its last saves only.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from distroml.commands.pausing import PreemptRun
 from distroml.consensus.state import ClusterState
 from distroml.consensus.usage import stored_bytes
-from distroml.model import LIMITABLE, Job, Preemption
+from distroml.model import LIMITABLE, TERMINAL, Event, Job, Preemption
 from distroml.runtime.coordinator.decisions import Decision, Turn
 from distroml.runtime.coordinator.retention import surplus
 
@@ -26,6 +27,11 @@ class StorageMeter:
         self._measured = ClusterState()
         self._at_s = float("-inf")
         self._full: frozenset[str] = frozenset()
+
+    def note(self, events: Iterable[Event]) -> None:
+        """What a run has stored by its end counts before the next one starts."""
+        if any(one.type == "state" and one.data["status"] in TERMINAL for one in events):
+            self._at_s = float("-inf")
 
     def full(self, state: ClusterState, present: ClusterState, now_s: float) -> frozenset[str]:
         is_old = state is not self._measured and now_s - self._at_s >= MAX_AGE_S

@@ -5,6 +5,7 @@ from __future__ import annotations
 import array
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
@@ -105,6 +106,7 @@ def committed(
     state: Sequence[TensorBytes] = STATE,
     codec: Codec = "none",
     base: Base | None = None,
+    **options: Any,
 ) -> Checkpoint:
     """A whole checkpoint of ``state``, as the log would have it."""
     return write_manifest(
@@ -114,6 +116,7 @@ def committed(
         generation=generation,
         shards=write_shards(store, step, world_size, generation, state, codec, base),
         committed_at=12.0,
+        **options,
     )
 
 

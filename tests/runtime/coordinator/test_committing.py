@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec import UNSET
 
 from distroml.commands import AnyCommand, CommitCheckpoint, Outcome
 from distroml.consensus.state import ClusterState
@@ -14,13 +15,14 @@ from distroml.errors import StoreError
 from distroml.model import Checkpoint
 from distroml.reports import ShardFact
 from distroml.runtime.checkpoint.manifest import checkpoint_directory
+from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.checkpoint.stores.interface import MissingFile, Stored
 from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.coordinator import committing
 from distroml.runtime.coordinator.committing import Committer
 from distroml.runtime.coordinator.decisions import WriteManifest
-from tests.builders import checkpoint
+from tests.builders import Log, checkpoint, submit
 from tests.consensus.live import until
 from tests.runtime.checkpoint.shards import JOB, RUN, write_shards
 
@@ -52,6 +54,7 @@ class World:
 
     def __init__(self, root: Path) -> None:
         self.store = Flaky(root)
+        self.state = ClusterState()
         self.leads = True
         self.last = False
         self.deleting = False
@@ -62,7 +65,7 @@ class World:
         self.shards: tuple[ShardFact, ...] = ()
         self.committer = Committer(
             Stores(self.store),
-            state=ClusterState,
+            state=lambda: self.state,
             propose=self._propose,
             done=self.decide,
             is_deleting=self._is_deleting,
@@ -236,3 +239,17 @@ def test_pauses_between_attempts_grow_to_a_limit() -> None:
     assert pauses[:3] == [0.5, 1.0, 2.0]
     assert pauses == sorted(pauses)
     assert max(pauses) == committing.RETRY_LIMIT_S
+
+
+@pytest.mark.parametrize(("levels", "project"), [([10], "default"), ([9], UNSET), ([9, 10], UNSET)])
+async def test_a_manifest_names_its_project_once_all_leaders_would_write_the_same(
+    world: World, levels: list[int], project: object
+) -> None:
+    """With two levels, the commit is repeated after the level was raised."""
+    for level in levels:
+        log = Log(level=level)
+        log.ok(submit(JOB))
+        world.state, world.proposed = log.state, []
+        world.decide()
+        await until(lambda: world.committed and not world.committer.writing, "the commit")
+    assert read_manifest(world.store, world.proposed[0].checkpoint).project == project

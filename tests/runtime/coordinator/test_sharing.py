@@ -7,6 +7,7 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.commands.pausing import PreemptRun, ReleaseSlots
@@ -161,7 +162,7 @@ class TestQuotas:
         scene.log.ok(c.RemoveCheckpoint(job_id="vision-1", step=1))
         assert scene.settle() == {"vision-1": 1}
 
-    def test_storage_is_measured_again_after_a_while_or_for_a_new_quota(self) -> None:
+    def test_storage_is_measured_again_after_a_while_for_a_new_quota_and_after_a_run(self) -> None:
         scene, meter = Shared(8, vision={"quota": {"stored_bytes": 50}}), StorageMeter()
 
         def is_full(now_s: float) -> bool:
@@ -173,6 +174,10 @@ class TestQuotas:
         assert (is_full(0.0), is_full(MAX_AGE_S)) == (False, True)
         scene.log.ok(change(quota={"stored_bytes": 500}))
         assert not is_full(MAX_AGE_S)
+        large = replace(checkpoint(2), size_bytes=500)
+        scene.log.ok(c.CommitCheckpoint(job_id="vision-1", generation=1, checkpoint=large))
+        meter.note(scene.end("vision-1").log.applied[-1].events)
+        assert is_full(MAX_AGE_S)
 
 
 class TestFairShares:

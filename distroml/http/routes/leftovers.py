@@ -1,0 +1,151 @@
+"""The files that forgotten jobs have left in stores: list them, and have them deleted."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from distroml.accounts import Role
+from distroml.commands.housekeeping import PURGE_BATCH, DeleteLeftovers
+from distroml.consensus.handlers.leftovers import MAX_LEFTOVERS, is_going
+from distroml.consensus.keeping import begun_with_jobs
+from distroml.errors import InvalidRequest, NotFound, PermissionDenied
+from distroml.http.job_pages import ProjectName
+from distroml.http.limits import Query, Read
+from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.views.jobs import Timestamp, timestamp
+from distroml.http.writes import body_as, proposed
+from distroml.model.leftovers import Leftover
+
+
+class LeftoverQuery(Read, frozen=True, kw_only=True):
+    """Whose leftovers to list."""
+
+    project: ProjectName | None = None
+
+
+class FreeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Whose files to delete."""
+
+    jobs: Annotated[
+        list[Annotated[str, Meta(max_length=63)]],
+        Meta(max_length=MAX_LEFTOVERS, description="ids of forgotten jobs"),
+    ] = []
+    all: Annotated[bool, Meta(description="instead: all that no job begins with")] = False
+    project: ProjectName | None = None
+
+
+class LeftoverView(Struct, frozen=True, kw_only=True):
+    """The files of one forgotten job."""
+
+    job_id: str
+    name: str
+    project: str
+    store: str
+    size_bytes: Annotated[int, Meta(description="what counts against the project's quota")]
+    forgotten_at: Timestamp
+    deleting: Annotated[bool, Meta(description="a node has yet to delete some of them")]
+
+
+class LeftoverList(Struct, frozen=True):
+    """In the order in which their jobs were forgotten."""
+
+    leftovers: list[LeftoverView]
+
+
+class FreedView(Struct, frozen=True, kw_only=True):
+    """What no longer counts, and is deleted soon."""
+
+    jobs: list[str]
+    size_bytes: int
+    in_use: Annotated[list[str], Meta(description="left out: a job begins with their checkpoint")]
+
+
+async def list_leftovers(call: Call, query: LeftoverQuery) -> web.StreamResponse:
+    """What removed and evicted jobs of the caller's projects still have in stores."""
+    state = call.services.state()
+    views = [
+        LeftoverView(
+            job_id=job_id,
+            name=one.name,
+            project=one.project,
+            store=one.store,
+            size_bytes=one.size_bytes,
+            forgotten_at=timestamp(one.forgotten_at),
+            deleting=is_going(state, one),
+        )
+        for job_id, one in _leftovers(call, Role.READ, query.project).items()
+    ]
+    return json_response(LeftoverList([one for one in views if one.size_bytes or one.deleting]))
+
+
+async def free(call: Call, query: Query) -> web.StreamResponse:
+    """Delete the files of forgotten jobs for good, in the projects where the caller may submit."""
+    wish = await body_as(call, FreeRequest)
+    if bool(wish.jobs) == wish.all:
+        raise InvalidRequest('Name forgotten jobs in "jobs", or say {"all": true}; not both.')
+    # They may have been removed at another node a moment ago.
+    await call.services.read_barrier(call.settings.write_timeout_s)
+    own = _leftovers(call, Role.SUBMIT, wish.project)
+    if unknown := [job_id for job_id in wish.jobs if job_id not in own]:
+        raise NotFound(
+            f"No files of a removed job '{unknown[0]}' are known in a project where you may submit; 'distroml checkpoint "
+            "leftovers' lists them. Those of a job that is still listed go with 'distroml checkpoint rm'.",
+            field="jobs",
+        )
+    chosen = wish.jobs or [job_id for job_id, one in own.items() if one.size_bytes]
+    # One that is named is not left out: the log refuses it, and says which job needs it.
+    in_use = begun_with_jobs(call.services.state()).keys() & set(chosen) if wish.all else set()
+    freed = [job_id for job_id in dict.fromkeys(chosen) if job_id not in in_use]
+    by_project: defaultdict[str, list[str]] = defaultdict(list)
+    for job_id in freed:
+        by_project[own[job_id].project].append(job_id)
+    for project, job_ids in by_project.items():
+        for start in range(0, len(job_ids), PURGE_BATCH):
+            batch = tuple(job_ids[start : start + PURGE_BATCH])
+            await proposed(call, DeleteLeftovers(project=project, job_ids=batch))
+    size_bytes = sum(own[job_id].size_bytes for job_id in freed)
+    return json_response(FreedView(jobs=freed, size_bytes=size_bytes, in_use=sorted(in_use)))
+
+
+def _leftovers(call: Call, role: Role, project: str | None) -> dict[str, Leftover]:
+    """Those of the named project, or of all in which the caller has ``role``."""
+    if project is not None:
+        project_of(call, role, project)
+    return {
+        job_id: one
+        for job_id, one in call.services.state().leftovers.items()
+        if project in (None, one.project) and call.caller.may(role, one.project)
+    }
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/checkpoints/leftovers",
+        name="listLeftovers",
+        summary="The files that forgotten jobs have left in stores",
+        tag="checkpoints",
+        access=Access.READ,
+        handler=list_leftovers,
+        query=LeftoverQuery,
+        answers=(Answer(200, "The leftovers", LeftoverList),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="POST",
+        path="/api/checkpoints/free",
+        name="freeLeftovers",
+        summary="Delete the files that forgotten jobs have left",
+        tag="checkpoints",
+        access=Access.SUBMIT,
+        handler=free,
+        body=FreeRequest,
+        answers=(Answer(200, "What is deleted soon", FreedView),),
+        proposes=True,
+        errors=(NotFound, PermissionDenied),
+    ),
+)
