@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import secrets
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +23,7 @@ from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX, FileStore
 from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
 from distroml.runtime.checkpoint.stores.loop_thread import loop_thread
 from distroml.runtime.checkpoint.stores.s3 import S3Store
+from tests.host.small_disk import mounted
 from tests.runtime.checkpoint.crash_victim import (
     FILE_POINTS,
     RANKS,
@@ -127,17 +127,8 @@ def check(store: CheckpointStore, committed: list[Checkpoint]) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    place = tmp_path / "disk"
-    place.mkdir()
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", str(place)],
-        capture_output=True,
-        text=True,
-    )
-    if mounted.returncode:
-        pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
-    yield place
-    subprocess.run(["umount", str(place)], check=True)
+    with mounted(tmp_path / "disk", "size=2m") as place:
+        yield place
 
 
 def test_a_full_disk_costs_that_checkpoint_and_leaves_no_litter(small_disk: Path) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from distroml.durable import sync_directory
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.stores.interface import (
     ORPHAN_AGE_S,
@@ -19,7 +20,7 @@ from distroml.runtime.checkpoint.stores.interface import (
     Stored,
     check_path,
 )
-from distroml.runtime.checkpoint.stores.publishing import publish, sync_directory
+from distroml.runtime.checkpoint.stores.publishing import publish
 
 TEMPORARY_PREFIX = ".tmp-"
 HASH_CHUNK_BYTES = 4 * 1024 * 1024

@@ -7,6 +7,7 @@ import errno
 import os
 from pathlib import Path
 
+from distroml.durable import sync_directory
 from distroml.errors import StoreError
 
 _NFS_NOT_SUPPORTED = 524
@@ -75,15 +76,3 @@ def file_system_of(path: Path, mounts: Path = _MOUNTS) -> str:
         if mount.split()[2:3] == [number]:
             return source.partition(" ")[0]
     return ""
-
-
-def sync_directory(path: Path) -> None:
-    """Return when the names in a directory are durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some network file systems do not sync directories
-            raise
-    finally:
-        os.close(descriptor)
