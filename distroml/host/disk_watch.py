@@ -28,7 +28,7 @@ class DiskWatch:
     """Looks at one directory in a thread of its own, since any call may hang.
 
     Args:
-        mark: a file that is there as long as the disk is mounted; None: the directory need not exist yet.
+        mark: a path that is there as long as the disk is mounted; None: the directory need not exist yet.
         tend: called in that thread before each look.
     """
 

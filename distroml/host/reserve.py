@@ -89,13 +89,9 @@ class Reserve:
         except OSError as error:
             if error.errno not in FULL:
                 raise
-        self.spend(partial(self.give_inode, path))
+        if not path.exists() and (spares := self._spares()):
+            self.spend(partial(spares[0].rename, path))
         return self.spend(opening)
-
-    def give_inode(self, path: Path) -> None:
-        """Make an empty file of a spare one, unless it exists or none is left."""
-        for spare in [] if path.exists() else self._spares()[:1]:
-            spare.rename(path)
 
     def leave_inodes(self) -> None:
         """See that ``LEFT_INODES`` are free, as far as spare files are left."""

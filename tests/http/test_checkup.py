@@ -80,7 +80,8 @@ def found(*harms: Harm) -> list[str]:
     node = sound_cluster()
     for harm in harms:
         harm(node)
-    result = checkup(node.state(), node.observed(), node.raft(), node.differs, name="a", now=NOW)
+    facts = node.state(), node.observed(), node.raft(), node.differs
+    result = checkup(*facts, name="a", now=NOW, caught_up=node.caught_up())
     findings = [(check, one) for check, some in result.checks.items() for one in some]
     serious = [(check, one) for check, one in findings if one.severity != "note"]
     assert all(one.advice for _, one in serious)
@@ -141,6 +142,11 @@ def test_without_a_leader_reports_say_who_is_down() -> None:
     lines = found(raft(leader=None), seen("b", connected=False), finds("c", awaits="it is new"))
     assert lines[0] == "error voters None: a knows no leader; 1 of 3 voters count, and 2 must"
     assert len(lines) == 3
+
+
+def test_a_state_that_is_not_replayed_yet_is_not_judged() -> None:
+    (only,) = found(state(level=1, last_backup=None), lambda one: setattr(one, "knows_all", False))
+    assert only.startswith("warning voters a: it has not caught up")
 
 
 async def test_a_broken_node_says_so_and_stays_behind_a_load_balancer() -> None:

@@ -58,3 +58,7 @@ async def test_doctor_needs_neither_a_leader_nor_any_node(start_cluster: StartCl
         assert [one["node"] for one in voters] == [None, "b", "c"]
         cluster.nodes["a"].kill()
         assert "Errors: 3" in await doctor(1)
+        cluster.nodes["a"].start()
+        async with cluster.client("a") as client:
+            await cluster.until(client.health, bool, "it serves")
+        assert "leader" in await doctor(1)

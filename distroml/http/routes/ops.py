@@ -73,7 +73,7 @@ async def get_checkup(call: Call, query: Query) -> web.StreamResponse:
     """What is wrong with the cluster, as far as this node knows. It needs no leader."""
     node = call.services
     facts = (node.state(), node.observed(), node.raft(), node.differing())
-    return json_response(checkup(*facts, name=node.name, now=call.now))
+    return json_response(checkup(*facts, name=node.name, now=call.now, caught_up=node.caught_up()))
 
 
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:

@@ -56,6 +56,7 @@ class Checkup(Struct, frozen=True, kw_only=True):
 class _Facts(Struct, frozen=True, kw_only=True):
     name: str
     now: float
+    caught_up: bool
     state: ClusterState
     raft: RaftView
     upgrade: ClusterView
@@ -71,6 +72,7 @@ def checkup(
     *,
     name: str,
     now: float,
+    caught_up: bool = True,
 ) -> Checkup:
     """Run all checks. Reports decide who runs: without a leader, the statuses in the state are out of date."""
     heard = {
@@ -81,6 +83,7 @@ def checkup(
     facts = _Facts(
         name=name,
         now=now,
+        caught_up=caught_up,
         state=state,
         raft=raft,
         upgrade=cluster_view(state, observed, raft, differing),
@@ -110,6 +113,13 @@ def _voters(facts: _Facts) -> Iterator[Finding]:
             else "An election takes seconds. If this lasts, mend what the checks of links and disks show.",
         )
     yield from unusable
+    if not facts.caught_up:
+        yield Finding(
+            "warning",
+            facts.name,
+            "it has not caught up since its start, so what it knows of nodes, upgrade and backups is old",
+            "Check again once it is ready.",
+        )
     if len(voters) % 2 == 0:
         yield Finding(
             "warning",
@@ -268,7 +278,7 @@ def _clocks(facts: _Facts) -> Iterator[Finding]:
 def _versions(facts: _Facts) -> Iterator[Finding]:
     upgrade = facts.upgrade
     versions = sorted({seen.report.version or "unknown" for seen in facts.heard.values()})
-    if upgrade.level < upgrade.newest_level and facts.state.nodes:
+    if upgrade.level < upgrade.newest_level and facts.caught_up:
         held = ", ".join(one.name for one in upgrade.nodes if one.holds_back)
         yield Finding(
             "warning",
@@ -309,7 +319,9 @@ def _copies(facts: _Facts) -> Iterator[Finding]:
 
 def _backup(facts: _Facts) -> Iterator[Finding]:
     last, advice = facts.state.last_backup, "Run 'distroml backup FILE', best every day."
-    if not levels.knows(facts.state.level, RecordBackup):
+    if not facts.caught_up:
+        yield Finding("note", None, "not checked")
+    elif not levels.knows(facts.state.level, RecordBackup):
         yield Finding("note", None, "not checked: the cluster's level does not record backups")
     elif last is None:
         yield Finding("warning", None, "no backup was ever made", advice)
