@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict
@@ -15,7 +16,7 @@ ProjectJobs = Sequence[tuple[Project, Sequence[Job]]]
 """Projects, each with all its jobs."""
 
 
-def quota_metrics(projects: ProjectJobs) -> Iterator[Metric]:
+def quota_metrics(projects: ProjectJobs, leftover_bytes: Counter[str]) -> Iterator[Metric]:
     """The figures of ``distroml project ls``."""
     labels = ("project", "resource")
     used = GaugeMetricFamily(
@@ -28,7 +29,7 @@ def quota_metrics(projects: ProjectJobs) -> Iterator[Metric]:
         "distroml_project_queued_jobs", "Jobs in the queue.", labels=("project",)
     )
     for project, jobs in projects:
-        usage = project_view(project, jobs).usage
+        usage = project_view(project, jobs, leftover_bytes[project.name]).usage
         queued.add_metric((project.name,), usage.queued_jobs)
         for resource, limit in asdict(project.quota).items():
             used.add_metric((project.name, resource), getattr(usage, resource))

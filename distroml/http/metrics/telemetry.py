@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus import timekeeping
 from distroml.consensus.state import ClusterState
+from distroml.consensus.usage import stored_bytes
 from distroml.http.metrics.jobs import job_metrics
 from distroml.http.metrics.nodes import node_metrics
 from distroml.http.metrics.projects import ProjectJobs, quota_metrics
@@ -50,7 +51,7 @@ class Telemetry:
         projects = _projects_of(state, caller)
         if has_timesheets:
             yield from timesheet_metrics(state, projects, time.time())
-        yield from quota_metrics(projects)
+        yield from quota_metrics(projects, stored_bytes((), state.leftovers.values()))
         yield from node_metrics(services)
         yield from job_metrics(services)
         if not caller.may(Role.READ, ALL_PROJECTS):

@@ -2,6 +2,8 @@
 
 Each node writes, and while the job runs deletes, in a directory of its own only. So nobody can delete a blob that another
 node has just found there and does not send again, though stores have no locks. Readers take a blob from any directory.
+
+``<job>/<run>/PROJECT`` tells whose they are, for people who find them once the log is lost.
 """
 
 from __future__ import annotations
@@ -68,6 +70,11 @@ class RunStore:
     def __init__(self, job: Job, stores: Stores, threads: StoreThreads) -> None:
         self._url, self._stores, self._threads = job.spec.checkpointing.store, stores, threads
         self._directory = f"{job.job_id}/{job.run_id}/files"
+        self._owner: tuple[str, bytes] | None = (
+            f"{job.job_id}/{job.run_id}/PROJECT",
+            f"{job.project}\n".encode(),
+        )
+        """A file and its content, until it is written."""
         self.title = f"the store {self._url}"
         self.lock = asyncio.Lock()
         """Held by whoever adds to this node's directory or deletes."""
@@ -95,6 +102,10 @@ class RunStore:
         """Upload these local blobs to this node's directory; they are durable on return."""
         if any(self.path(node, name) in self._deleting for name in sizes):
             raise StoreError(f"A deletion in {self.title} has not been answered yet.")
+        if self._owner is not None:
+            path, content = self._owner
+            await self.call(lambda store: store.put_if_absent(path, [content]))
+            self._owner = None
         await _some_at_once(
             partial(self.call, partial(_put, blobs, name, size, self.path(node, name)), size)
             for name, size in sizes.items()

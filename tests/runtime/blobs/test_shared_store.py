@@ -60,6 +60,9 @@ async def test_a_folder_outlives_the_only_node_that_had_it(world: BlobWorld) -> 
     assert world.having(LARGE) == "b"
     await world.collect(SUPERSEDED_GRACE_S)
     assert writers(world, b"old") == ""
+    job = world.job
+    store = Stores(world.root).of(job.spec.checkpointing.store)
+    assert store.read(f"{job.job_id}/{job.run_id}/PROJECT") == b"default\n"
     await world.lose("b")
     await world.blobs["c"].bring(name, world.job)
     assert world.having(*files.values()) == "c"
