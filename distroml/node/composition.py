@@ -304,6 +304,8 @@ class Composition:
             leads=lambda: self.raft.is_leader,
             confirm=self._may_collect,
             grace_s=settings.orphan_grace_s,
+            node=config.name,
+            propose=self.proposer.propose,
         )
         self.notifier = Notifier(
             state=lambda: self.replica.state,

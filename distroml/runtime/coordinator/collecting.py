@@ -11,6 +11,8 @@ the store must not act on stale state. A listed directory that is garbage in a n
 again only if the newest checkpoint proves corrupt and the run returns to this step. Its files are
 then written, and checked at commit, after the deletion: the committer waits for a slow deletion to
 finish (``is_deleting``).
+
+The files of forgotten jobs go when the log says so. Each node confirms that there, so one that was away catches up.
 """
 
 from __future__ import annotations
@@ -25,8 +27,10 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.commands import AnyCommand
+from distroml.commands.housekeeping import ConfirmDeletions
 from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError, StoreError, Unavailable
+from distroml.errors import DistroMLError, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from distroml.model import Event, Job
 from distroml.runtime.checkpoint.manifest import checkpoints_directory
 from distroml.runtime.checkpoint.stores.interface import ORPHAN_AGE_S, CheckpointStore
@@ -34,6 +38,8 @@ from distroml.runtime.checkpoint.stores.opening import LOCAL, Stores
 from distroml.runtime.checkpoint.stores.threads import StoreThreads
 from distroml.runtime.coordinator.garbage import (
     begun_with,
+    cleaner_of,
+    deletions_due,
     directories_in,
     garbage,
     has_orphans,
@@ -55,6 +61,7 @@ CONFIRMED_S = 2.0
 """Age up to which a confirmation allows a deletion."""
 CALL_LIMIT_S = 300.0
 """How long a store may take to list or to delete a directory."""
+PROPOSE_TIMEOUT_S = 5.0
 ORPHANS_S = 60.0
 """How long until a run with orphans is looked at again."""
 THREADS = 1
@@ -96,6 +103,7 @@ class Collector:
         confirm: returns once ``state`` has all that was acknowledged before the call; raises if
             that cannot be confirmed.
         grace_s: see ``garbage``.
+        node: this node's name.
     """
 
     def __init__(
@@ -106,10 +114,13 @@ class Collector:
         leads: Callable[[], bool],
         confirm: Callable[[], Awaitable[object]],
         grace_s: float,
+        node: str,
+        propose: Callable[[AnyCommand, float], Awaitable[object]],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._stores, self._state, self._leads = stores, state, leads
         self._confirm, self._grace_s, self._monotonic = confirm, grace_s, monotonic
+        self._node, self._propose = node, propose
         self._confirmed_s = float("-inf")
         self._threads = StoreThreads("garbage", THREADS)
         self._kicked = asyncio.Event()
@@ -173,11 +184,14 @@ class Collector:
         due: dict[str, list[Job]] = {}
         for job in sorted(filter(self._is_due, state.jobs.values()), key=self._looked_at_s):
             due.setdefault(job.spec.checkpointing.store, []).append(job)
+        asked = deletions_due(state, self._node)
+        due |= {name: [] for name in asked if name not in due and self._may_clean(name)}
         begun = []
         for name, jobs in due.items():  # whichever waits longest first
             shared = len(self._at_work.keys() - {LOCAL})
             if name not in self._at_work and (name == LOCAL or shared < SHARED_STORES_AT_ONCE):
-                task = asyncio.create_task(self._look_after(name, jobs[:JOBS_PER_ROUND]))
+                forgotten = asked.get(name, [])[:JOBS_PER_ROUND]
+                task = asyncio.create_task(self._look_after(name, jobs[:JOBS_PER_ROUND], forgotten))
                 self._at_work[name] = task
                 begun.append(task)
         return begun
@@ -190,14 +204,17 @@ class Collector:
         self._landed.difference_update(self._landed - state.jobs.keys())
         if self._troubles:
             used = {job.spec.checkpointing.store for job in state.jobs.values()}
+            used |= {one.store for one in state.leftovers.values()}
             for name in self._troubles.keys() - used:
                 del self._troubles[name]
 
-    async def _look_after(self, name: str, jobs: list[Job]) -> None:
+    async def _look_after(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
         """One round in one store; never raises."""
         try:
             await self._look_at(jobs)
-        except Unavailable as error:
+            if forgotten and self._may_clean(name):
+                await self._delete_leftovers(name, forgotten)
+        except (Unavailable, OutcomeUnknown, TooManyRequests) as error:
             _log.debug("no garbage of %s is collected for now: %s", name, error)
         except Exception:
             _log.exception("garbage of %s could not be collected", name)
@@ -225,17 +242,41 @@ class Collector:
                 break
             left -= deleted
 
-    def _is_due(self, job: Job) -> bool:
-        if not (job.generation or job.removed):
-            return False  # it has written nothing here
-        name = job.spec.checkpointing.store
+    async def _delete_leftovers(self, name: str, job_ids: list[str]) -> None:
+        """Delete what was asked for of these forgotten jobs, up to the first failure, and tell the log."""
+        cleaner, deleted = cleaner_of(name, self._node), {}
+        await self._confirm_now()
+        for job_id in job_ids:
+            await self._make_sure(name)
+            one = self._state().leftovers.get(job_id)
+            if one is None or one.deletion is None or cleaner not in one.deletion.pending:
+                continue
+            try:
+                for directory in one.deletion.directories:
+                    await self._call(name, partial(self._delete, self._stores.of(name), directory))
+            except (DistroMLError, OSError) as error:
+                self._back_off(name, job_id, error)
+                break
+            _log.info("job %s: its files in %s are deleted as asked", job_id, name)
+            self.counts["deleted"] += len(one.deletion.directories)
+            self._troubles.pop(name, None)
+            deleted[job_id] = one.deletion.index
+        if deleted:
+            await self._propose(ConfirmDeletions(node=cleaner, deleted=deleted), PROPOSE_TIMEOUT_S)
+
+    def _may_clean(self, name: str) -> bool:
         if name != LOCAL and not self._leads():
             return False
         trouble = self._troubles.get(name)
         if trouble is not None and self._monotonic() < trouble.until_s:
             return False
-        if self._threads.busy(name):
-            return False  # an abandoned call is still hanging in this store
+        return not self._threads.busy(name)  # an abandoned call may still hang in this store
+
+    def _is_due(self, job: Job) -> bool:
+        if not (job.generation or job.removed):
+            return False  # it has written nothing here
+        if not self._may_clean(job.spec.checkpointing.store):
+            return False
         look = self._looks.get(job.job_id)
         if job.job_id in self._landed and (look is None or look.change_index is not None):
             return True
@@ -259,9 +300,9 @@ class Collector:
         """The run's directories; None if the store fails."""
         self._note_landed(job.job_id)
         try:
-            store = self._stores.of(job.spec.checkpointing.store)
-            parent = checkpoints_directory(job.job_id, job.run_id)
-            return directories_in(await self._call(job, partial(store.list, parent)), job)
+            name = job.spec.checkpointing.store
+            store, parent = self._stores.of(name), checkpoints_directory(job.job_id, job.run_id)
+            return directories_in(await self._call(name, partial(store.list, parent)), job)
         except (DistroMLError, OSError) as error:
             self._failed(job, error)
             return None
@@ -275,13 +316,13 @@ class Collector:
         seen = {name: seen.get(name, now_s) for name in found if name not in held}
         self._seen_since_s[job_id] = seen
         gone = garbage(job, found, held, seen, now_s, grace_s=self._grace_s)
-        deleted = 0
+        deleted, store_name = 0, job.spec.checkpointing.store
         try:
-            store = self._stores.of(job.spec.checkpointing.store)
+            store = self._stores.of(store_name)
             for one in gone[:most]:
-                await self._make_sure(job)
+                await self._make_sure(store_name)
                 if self._is_garbage(job_id, one.directory, found[one.directory]):
-                    await self._call(job, partial(self._delete, store, one.directory))
+                    await self._call(store_name, partial(self._delete, store, one.directory))
                     _log.info("job %s: %s is deleted: %s", job_id, one.directory, one.reason)
                     deleted += 1
                     self.counts["deleted"] += 1
@@ -289,7 +330,7 @@ class Collector:
             # Once a run has ended, nothing more is written to the store that its workers used.
             over = job.terminal and not job.imported and job.spec.checkpointing.store != LOCAL
             age = {"min_age_s": 0.0} if over else {}
-            await self._call(job, partial(store.remove_orphans, parent, time.time(), **age))
+            await self._call(store_name, partial(store.remove_orphans, parent, time.time(), **age))
         except Unavailable:
             raise
         except (DistroMLError, OSError) as error:
@@ -307,15 +348,15 @@ class Collector:
         self._troubles.pop(job.spec.checkpointing.store, None)
         return deleted
 
-    async def _make_sure(self, job: Job) -> None:
-        """Confirm that this node's state is current enough to delete the job's files.
+    async def _make_sure(self, name: str) -> None:
+        """Confirm that this node's state is current enough to delete files in this store.
 
         Raises:
             Unavailable: the state cannot be confirmed, or another node leads.
         """
         if self._monotonic() - self._confirmed_s >= CONFIRMED_S:
             await self._confirm_now()
-        if job.spec.checkpointing.store != LOCAL and not self._leads():
+        if name != LOCAL and not self._leads():
             raise Unavailable("this node is no longer the leader")
 
     async def _confirm_now(self) -> None:
@@ -338,14 +379,17 @@ class Collector:
         return None if look.sweep_s is None or now_s >= look.sweep_s else look.sweep_s
 
     def _failed(self, job: Job, error: Exception) -> None:
-        _log.warning("garbage of job %s stays for now: %s", job.job_id, error)
+        self._back_off(job.spec.checkpointing.store, job.job_id, error)
+        now_s = self._monotonic()
+        self._looks[job.job_id] = _Look(None, now_s + RETRY_S, at_s=now_s)
+
+    def _back_off(self, name: str, job_id: str, error: Exception) -> None:
+        _log.warning("garbage of job %s stays for now: %s", job_id, error)
         self.counts["failed"] += 1
-        name, now_s = job.spec.checkpointing.store, self._monotonic()
         before = self._troubles.get(name)
         failures = 1 if before is None else before.failures + 1
         pause_s = min(RETRY_LIMIT_S, RETRY_S * 2.0 ** min(failures - 1, 16))
-        self._troubles[name] = _Trouble(failures, now_s + pause_s)
-        self._looks[job.job_id] = _Look(None, now_s + RETRY_S, at_s=now_s)
+        self._troubles[name] = _Trouble(failures, self._monotonic() + pause_s)
 
     def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:
         """Whether a directory that was garbage at the last scan still is."""
@@ -366,8 +410,7 @@ class Collector:
         finally:
             self._deleting.discard(directory)
 
-    async def _call(self, job: Job, work: Callable[[], _T]) -> _T:
-        name = job.spec.checkpointing.store
+    async def _call(self, name: str, work: Callable[[], _T]) -> _T:
         if self._threads.busy(name):  # do not queue: the decision would be stale by then
             raise StoreError(f"The checkpoint store {name} has not answered the previous call yet.")
         return await self._threads.run(name, work, CALL_LIMIT_S)

@@ -69,6 +69,8 @@ verifyCheckpoint           401      404  403    200   200  200
 requestCheckpoint          401      404  403    202   202  202
 removeCheckpoint           401      404  403    204   204  204
 importCheckpoints          401      403  403    403   403  200
+listLeftovers              401      200  200    200   200  200
+freeLeftovers              401      404  403    200   200  200
 
 uploadCode                 401      422  403    200   200  200
 offerCode                  401      200  403    200   200  200
@@ -180,6 +182,7 @@ SAMPLES = {
     "legacyPurgeJobs": Sample({"status": "CANCELLED"}),
     "compareRuns": Sample({"run_ids": [RUN]}),
     "importCheckpoints": Sample({"store": "local", **_VISION}),
+    "freeLeftovers": Sample({"all": True, **_VISION}),
     "offerCode": Sample(tree_with({"guess.py": CODE["train.py"]})),
     "uploadCode": Sample(path={"name": CODE_NAME}),
     "getDataset": _DATASET,

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml.commands.housekeeping import DeleteLeftovers
 from distroml.errors import StoreError, Unavailable
 from distroml.model import JobStatus
 from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX, FileStore
@@ -80,8 +81,13 @@ class World:
             leads=lambda: self.leads,
             confirm=self.confirm,
             grace_s=self.grace_s,
+            node="a",
+            propose=self.propose,
             monotonic=lambda: self.now_s,
         )
+
+    async def propose(self, command: c.AnyCommand, timeout_s: float) -> None:
+        self.log.ok(command)
 
     async def confirm(self) -> None:
         if self.unavailable:
@@ -468,3 +474,46 @@ async def test_stores_that_all_share_are_the_leaders(world: World) -> None:
     world.leads = False
     await world.collector.round()
     assert world.collector.counts["failed"] == 0, "a follower did not even ask"
+
+
+class TestForgottenJobs:
+    FREE = DeleteLeftovers(project="default", job_ids=("job-1",))
+
+    @staticmethod
+    def forget(world: World, *first: c.AnyCommand) -> None:
+        world.save(1, 2)
+        world.log.ok(c.CancelJob(job_id="job-1", reason="done"))
+        for command in (*first, c.RemoveJob(job_id="job-1")):
+            world.log.ok(command)
+
+    async def test_only_what_was_asked_for_goes(self, world: World) -> None:
+        world.store.put_if_absent("job-10/run/checkpoints/file", [b"x"])
+        self.forget(world, c.RemoveCheckpoint(job_id="job-1", step=1))
+        await world.collector.round()
+        assert world.steps == [2]
+        world.log.ok(self.FREE)
+        await world.collector.round()
+        assert [path.name for path in world.root.iterdir()] == ["job-10"]
+        assert "a" not in world.log.state.leftovers["job-1"].deletion.pending
+
+    async def test_nothing_goes_by_a_state_that_cannot_be_confirmed(self, world: World) -> None:
+        self.forget(world)
+        world.log.ok(self.FREE)
+        world.unavailable = True
+        await world.collector.round()
+        assert world.steps == [1, 2]
+
+    async def test_the_leader_tries_a_shared_store_until_it_works(
+        self, world: World, tmp_path: Path
+    ) -> None:
+        self.forget(world)
+        shared = replace(world.log.state.leftovers["job-1"], store=NFS)
+        world.log.state = replace(world.log.state, leftovers={"job-1": shared})
+        world.log.ok(self.FREE)
+        unmounted = FileStore(tmp_path / "unmounted", must_exist=True)
+        for leads, store in ((False, world.store), (True, unmounted), (True, world.store)):
+            assert world.log.state.leftovers
+            world.leads, world.stores.others[NFS] = leads, store
+            world.now_s += collecting.RETRY_S
+            await world.collector.round()
+        assert (world.steps, world.log.state.leftovers) == ([], {})
