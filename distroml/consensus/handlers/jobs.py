@@ -29,7 +29,7 @@ from distroml.consensus.handlers.change import (
 from distroml.consensus.handlers.pins import pinned
 from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part, equal_part
 from distroml.consensus.state import MAX_JOBS, ClusterState
-from distroml.model import Checkpoint, CheckpointStatus, Event, Job, JobStatus
+from distroml.model import TERMINAL, Checkpoint, CheckpointStatus, Event, Job, JobStatus
 from distroml.projects import MAX_PROJECTS
 from distroml.spec import JobSpec
 from distroml.tracking import Progress, targets_of
@@ -123,12 +123,9 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     if len(state.jobs) < MAX_JOBS:
         return []
     count = max(1, MAX_JOBS // 100) if state.level >= 3 else 1
-    by_age = sorted(state.jobs.values(), key=attrgetter("change_index"))
-    needed = {*needed_jobs(state), new.needs}
-    ended = (job for job in by_age if job.terminal and job.job_id not in needed)
     if state.level >= SHARES_LEVEL:
-        return _of_the_largest_projects(state, new.project, ended, count)
-    oldest = [job.job_id for job in islice(ended, count)]
+        return _of_the_largest_projects(state, new, count)
+    oldest = [job.job_id for job in _dispensable(state, new, state.jobs.values())[:count]]
     if not oldest:
         raise Refused(
             "too-many-requests", f"{MAX_JOBS} jobs are waiting or running; submit again later."
@@ -136,19 +133,30 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     return oldest
 
 
-def _of_the_largest_projects(
-    state: ClusterState, project: str, ended: Iterable[Job], count: int
-) -> list[str]:
-    """Up to ``count`` of ``ended``, of projects that have more than an equal part of ``MAX_JOBS``.
+def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> list[Job]:
+    """Those of ``jobs`` that may be forgotten, the first to have ended first."""
+    ended = [job for job in jobs if job.status in TERMINAL]
+    needed = {*needed_jobs(state), new.needs} if ended else ()
+    return sorted(
+        (job for job in ended if job.job_id not in needed), key=attrgetter("change_index")
+    )
+
+
+def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[str]:
+    """Up to ``count`` ended jobs of projects that have more than an equal part of ``MAX_JOBS``.
 
     Jobs that have not ended cannot make room. So that they keep nobody out, a project within its part gets in beyond the
     limit. Beyond twice the limit that part is the one of ``MAX_PROJECTS`` projects, which bounds the table.
     """
+    project = new.project
     counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
-    entries = ((job.job_id, job.project, 1) for job in ended)
+    part = equal_part(counts.values(), MAX_JOBS)
+    largest = {name for name, number in counts.items() if number > part}
+    theirs = [job for job in state.jobs.values() if job.spec.project in largest]
+    entries = ((job.job_id, job.project, 1) for job in _dispensable(state, new, theirs))
     oldest = list(islice(beyond_their_part(counts, MAX_JOBS, entries), count))
-    crowded = len(state.jobs) >= 2 * MAX_JOBS
-    part = MAX_JOBS // MAX_PROJECTS if crowded else equal_part(counts.values(), MAX_JOBS)
+    if len(state.jobs) >= 2 * MAX_JOBS:
+        part = MAX_JOBS // MAX_PROJECTS
     if not oldest and counts[project] > part:
         raise Refused(
             "too-many-requests",

@@ -27,7 +27,7 @@ NCCL = Distributed(backend="nccl")
 
 
 class Shared(Scene):
-    """One node and some projects. The id of a job begins with the name of its project."""
+    """A node, or more, and some projects. The id of a job begins with the name of its project."""
 
     def __init__(self, slots: int, **projects: dict[str, Any]) -> None:
         super().__init__("a", slots=slots)
