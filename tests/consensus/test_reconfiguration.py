@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+from pathlib import Path
+
 from distroml.consensus.membership import Membership, Voter, change_refusal, membership_entry
 from distroml.consensus.messages import (
     Append,
@@ -12,6 +15,7 @@ from distroml.consensus.messages import (
     VoteGranted,
     VoteReply,
 )
+from tests.consensus.live import LiveCluster, free_addresses
 from tests.consensus.lone import FIVE, NONCE, Lone, image, sent_in
 
 
@@ -106,3 +110,24 @@ def test_a_follower_goes_by_a_membership_before_it_is_committed() -> None:
 def test_there_are_at_most_seven_voters() -> None:
     assert not change_refusal("abcdef", "abcdefg", "g", votes=True)
     assert "at most 7" in change_refusal("abcdefg", "abcdefgh", "h", votes=True)
+
+
+async def test_a_removed_voter_comes_back_empty_at_another_address(tmp_path: Path) -> None:
+    """The others, a learner among them, keep its former address in their flags."""
+    cluster = LiveCluster(tmp_path, "a", "b", "c")
+    await cluster.start_all()
+    learner = await cluster.start("x", at=free_addresses("x")["x"])
+    await cluster.commit(b"first")
+    await cluster.kill("c")
+    await cluster.leader()
+    await learner.node.change_voters("c", votes=False, timeout_s=10)
+    shutil.rmtree(tmp_path / "c")
+    flags, cluster.addresses = cluster.addresses, {name: cluster.addresses[name] for name in "ab"}
+    moved = await cluster.start("c", at=free_addresses("c")["c"])
+    await moved.node.change_voters("c", votes=True, timeout_s=10)
+    at, cluster.addresses = learner.links.listen, flags
+    await cluster.kill("x")
+    await cluster.start("x", at=at)
+    assert await moved.node.transfer_leadership("c", 10) == "c"
+    await cluster.commit(b"second")
+    await cluster.close()
