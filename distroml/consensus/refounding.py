@@ -71,7 +71,7 @@ def refound(
 ) -> None:
     """Make the directory hold `state` as of entry `index`, or what it held before, whenever we die.
 
-    A log that is there is kept in a directory beside it, `raft-before-EPOCH`.
+    A log that is there is kept in its subdirectory `before-EPOCH`.
 
     Args:
         revived: former voters may still run, so nodes go on dialing all that their flags name.

@@ -37,6 +37,7 @@ COPIED: Final = "copied"
 """A file of this name says that the directory is a copy or was rolled back, where that cannot be seen."""
 QUARANTINED: Final = "quarantined"
 """A file of this name says why no node may start with this log."""
+_NEXT: Final = "next-"
 
 
 class Recovered(msgspec.Struct):
@@ -110,7 +111,6 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
 
     Raises StorageCorrupt if the content cannot be trusted, StorageInUse, or any OSError.
     """
-    _finish_replacing(directory, disk)
     disk.make_directory(directory)
     disk.sync_directory(directory.parent)
     lock = _lock(directory, disk)
@@ -118,6 +118,7 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
         # A killed process may have renamed a file without syncing the directory: the new name is seen
         # now, yet a loss of power would still undo it, and with it all that is about to be appended.
         disk.sync_directory(directory)
+        _finish_replacing(directory, disk)
         wal = Wal(directory, identity, disk)
         recovered = _recover(directory, wal, disk)
     except BaseException:
@@ -129,25 +130,26 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
 def inspect_storage(
     directory: Path, identity: Identity, disk: Disk
 ) -> tuple[LogImage, Snapshot | None, tuple[str, ...]]:
-    """Log, snapshot and founders of a node that does not run. Raises like `open_storage`, also if there is no log."""
-    _finish_replacing(directory, disk)
+    """Log, snapshot and founders of a node that does not run. Raises like `open_storage`."""
     lock = _lock(directory, disk)
     try:
+        _finish_replacing(directory, disk)
         wal = Wal(directory, identity, disk)
         opened, snapshot = wal.open(), _newest_snapshot(directory, disk, [])
     finally:
         disk.close(lock)
-    if opened is None:
-        raise StorageCorrupt(f"{directory} has no log")
-    return join(opened[0], snapshot, str(directory)), snapshot, wal.found_voters
+    image = blank_image() if opened is None else opened[0]
+    return join(image, snapshot, str(directory)), snapshot, wal.found_voters
 
 
 def replace_storage(
     directory: Path, identity: Identity, disk: Disk, image: LogImage, snapshot: Snapshot
 ) -> None:
-    """Put another log in the directory's place, whole or not at all. Nobody may use the directory meanwhile."""
-    _finish_replacing(directory, disk)
-    building = directory.with_name(f"{directory.name}.tmp")
+    """Put another log in the place of the directory's, whole or not at all. Nobody may use the directory meanwhile.
+
+    The directory itself stays, since it may be a disk of its own.
+    """
+    building = directory / "building"
     shutil.rmtree(building, ignore_errors=True)
     storage, _ = open_storage(building, identity, disk)
     try:
@@ -155,23 +157,32 @@ def replace_storage(
         storage.perform(RewriteLog(image))
     finally:
         storage.close()
-    disk.replace(
-        building, directory.with_name(f"{directory.name}-from-{snapshot.membership.epoch}")
-    )
     disk.sync_directory(directory.parent)
+    disk.replace(building, directory / f"{_NEXT}{snapshot.membership.epoch}")
+    disk.sync_directory(directory)
     _finish_replacing(directory, disk)
 
 
 def _finish_replacing(directory: Path, disk: Disk) -> None:
-    disk.make_directory(directory.parent)
-    names = disk.names(directory.parent)
-    for name in names:
-        epoch = name.removeprefix(f"{directory.name}-from-")
-        if epoch != name and epoch.isdecimal():
-            if directory.name in names:
-                disk.replace(directory, directory.with_name(f"{directory.name}-before-{epoch}"))
-            disk.replace(directory.with_name(name), directory)
-            disk.sync_directory(directory.parent)
+    """Moves the old log aside, and then the new one in. The name of the new one's directory says which is under way."""
+    incoming = directory / "incoming"
+    for name in disk.names(directory):
+        if name.startswith(_NEXT):
+            _move_log(directory, directory / f"before-{name.removeprefix(_NEXT)}", disk)
+            disk.replace(directory / name, incoming)
+            disk.sync_directory(directory)
+    if incoming.name in disk.names(directory):
+        _move_log(incoming, directory, disk)
+        shutil.rmtree(incoming)
+
+
+def _move_log(source: Path, target: Path, disk: Disk) -> None:
+    for name in disk.names(source):
+        if name.startswith(("log-", "snapshot-", COPIED, QUARANTINED)):
+            disk.make_directory(target)
+            disk.replace(source / name, target / name)
+            disk.sync_directory(target)
+    disk.sync_directory(source)
 
 
 def quarantine_advice(reason: str, directory: Path) -> str:

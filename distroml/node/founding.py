@@ -41,6 +41,7 @@ def found(
     as_of: float,
     term: int,
     epoch: int,
+    revived: bool = False,
 ) -> None:
     """Takes effect with its last step, or not at all. The arguments are those of ``successor``, and of the state's log."""
     now = time.time()
@@ -61,7 +62,7 @@ def found(
         term=term + leap,
         state=encode_state(state),
         after_epoch=epoch,
-        revived=True,
+        revived=revived,
     )
     _log.warning("%s. This node is the only voter; the others join it with --join.", reason)
     for line in (undone_since(as_of), *not_here(config, state)):

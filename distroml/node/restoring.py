@@ -42,6 +42,12 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
         return
     if config.settings.join:
         raise _refused("restore founds a cluster, and join joins one; set one of them.")
+    if config.name != (first := min(config.voters)):
+        # With the flag on all nodes, each would found a cluster of its own.
+        raise _refused(
+            f"A backup is restored on one node, which with these peers is '{first}'. Start this node without --restore, "
+            "and it joins that one; or name only this node in --peers."
+        )
     try:
         backup = backup_file.read(path)  # all of it, before anything is written
         state = _state_in(backup, path)

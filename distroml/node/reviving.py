@@ -58,6 +58,7 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
         as_of=log.last_at,
         term=log.last_term,
         epoch=log.epoch,
+        revived=True,
     )
 
 

@@ -54,7 +54,7 @@ def test_wherever_it_dies_the_directory_has_the_old_log_or_the_new_one(
                 pass
         found.append(read_log(directory / "raft", cluster_id="test", name="a").voters)
     assert set(found) == {tuple("abc"), ("a",)}
-    assert len(list(directory.glob("raft-before-*/log-*"))) == 1
+    assert len(list(directory.glob("raft/before-*/log-*"))) == 1
 
 
 async def test_former_voters_stop_when_they_meet_it_and_come_back_empty(tmp_path: Path) -> None:

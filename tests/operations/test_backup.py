@@ -120,6 +120,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
             node.power_off()
         blob = trees.name_of(b"later")
         shutil.copy(cluster.copies(f"blobs/{blob}")[0], tmp_path / blob)
+        (b.store_dir / "blobs").mkdir(exist_ok=True)
         shutil.copy(tmp_path / blob, b.store_dir / "blobs")
         shutil.rmtree(a.data_dir)
         shutil.rmtree(
