@@ -25,8 +25,8 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
     ("command", "most", "libraries"),
     [
         ("--help", 50, ALWAYS),
-        ("jobs", 150, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 155, ALWAYS | {"aiohttp", "blake3"}),
+        ("jobs", 154, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 161, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml import levels
+from distroml.commands.voters import AddVoter, RemoveVoter
 from distroml.consensus import state
 from distroml.consensus.handlers import change, checkpoints, jobs, nodes
 from distroml.consensus.state import ClusterState, decode_state, encode_state
@@ -882,6 +883,8 @@ COMMANDS = st.one_of(
     WORKER_GROUP_COMMANDS,
     ACCOUNT_COMMANDS,
     BACKUP_COMMANDS,
+    st.builds(AddVoter, name=st.sampled_from("ab"), by=st.none()),
+    st.builds(RemoveVoter, name=st.sampled_from("abx"), by=st.none()),
     PROJECT_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,

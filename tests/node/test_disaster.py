@@ -71,6 +71,14 @@ def test_nothing_is_restored_over_a_log_or_from_a_damaged_file(tmp_path: Path, f
         recover(settings(tmp_path, "--restore", shutil.copy(file, tmp_path / "other.tar")))
 
 
+def test_of_several_peers_only_the_first_restores(tmp_path: Path, file: Path) -> None:
+    peers = "b=127.0.0.1:7102,a=127.0.0.1:7101"
+    with pytest.raises(ConfigError, match="on one node, which with these peers is 'a'"):
+        recover(settings(tmp_path, "--restore", file, "--peers", peers, "--name", "b"))
+    recover(settings(tmp_path, "--restore", file, "--peers", peers))
+    assert log_of(tmp_path).voters == ("a",)
+
+
 def test_a_node_that_loses_its_disk_much_later_founds_no_second_cluster(
     tmp_path: Path, file: Path
 ) -> None:
