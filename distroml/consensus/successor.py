@@ -80,6 +80,7 @@ def successor(
             name: ProposerRecord(record.incarnation + leap)
             for name, record in state.proposers.items()
         },
+        files_read_at=0.0,
         refoundings=(*state.refoundings, Refounding(request=request, at=at, index=index))[
             -MAX_REFOUNDINGS:
         ],

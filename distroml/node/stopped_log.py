@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import logging
+
 from msgspec import Struct
 
 from distroml.commands import decode_entry
 from distroml.config.checked import NodeConfig
+from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.refounding import read_log
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import ConfigError
 from distroml.model.backups import Refounding
+
+_log = logging.getLogger("distroml.node")
 
 
 class StoppedLog(Struct, frozen=True, kw_only=True):
@@ -45,7 +50,12 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         except ValueError as error:
             raise ConfigError(f"{directory} cannot be read: {error}.", field="data_dir") from None
     for index, data in log.entries:
-        replica.apply(index, data)
+        try:
+            replica.apply(index, data)
+        except (MemoryError, RecursionError, UnreadableEntry):
+            raise
+        except Exception:  # as in a running node
+            _log.exception("entry %d could not be applied, and counts as empty", index)
     state = replica.state
     times = [one.changed_at for one in state.jobs.values()]
     times += [one.changed_at for one in state.nodes.values()]

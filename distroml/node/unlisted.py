@@ -19,6 +19,7 @@ from distroml.config.checked import NodeConfig
 from distroml.consensus.disk import RealDisk, write_atomically
 from distroml.consensus.state import ClusterState
 from distroml.durable import sync_directory
+from distroml.errors import Unavailable
 from distroml.node.backup_files import trees_on_disks
 from distroml.runtime.blobs import roots
 from distroml.runtime.blobs.disk import Disk
@@ -32,39 +33,47 @@ _log = logging.getLogger("distroml.node")
 
 
 class Unlisted:
-    """Methods take a state that is up to date, and may be repeated."""
+    """Of one node. Both methods may be repeated."""
 
     def __init__(self, config: NodeConfig, disk: Disk) -> None:
         self._config, self._disk = config, disk
         self._note = config.data_dir / _NOTE
-        self._done_for = self._note.read_bytes() if self._note.exists() else b""
         self._started_ns = time.time_ns()
+        self._named: list[str] | None = None
+        """The trees of the state at registration, while the blobs are still to do."""
+        self._done_for = self._note.read_bytes() if self._note.exists() else b""
+        self._turn = asyncio.Lock()
 
     def history(self, state: ClusterState) -> None:
-        """To be called before the history of unknown jobs is swept. Raises OSError."""
-        if self._due(state):
-            source, target = self._config.data_dir / "history", self._config.data_dir / DIRECTORY
-            for job_id in filter(valid_id, set(os.listdir(source)) - state.jobs.keys()):
-                _link((source / job_id).iterdir(), target / job_id)
-                _log.warning("the history of job %s is kept in %s", job_id, target)
+        """To be called with the first state that is up to date, before unknown histories are swept. Raises OSError."""
+        if not self._due(state):
+            return
+        source, target = self._config.data_dir / "history", self._config.data_dir / DIRECTORY
+        for job_id in filter(valid_id, set(os.listdir(source)) - state.jobs.keys()):
+            _link((source / job_id).iterdir(), target / job_id)
+            _log.warning("the history of job %s is kept in %s", job_id, target)
+        self._named = [name for job in state.jobs.values() for name in trees_on_disks(job)]
+        self._named += roots.indexes_of(state)
 
     async def blobs(self, state: ClusterState) -> None:
-        """To be called after ``history``, and before blobs are collected. Raises StoreError."""
-        if not (due := self._due(state)):
-            return
-        disk, target = self._disk, self._config.store_dir / DIRECTORY
-        named = [name for job in state.jobs.values() for name in trees_on_disks(job)]
-        needed = await disk.blobs_of([*named, *roots.indexes_of(state)])
-        unknown = [
-            disk.blobs.path(name)
-            for name, claimed_ns in (await disk.run(disk.blobs.listing)).items()
-            if trees.is_name(name) and name not in needed and claimed_ns < self._started_ns
-        ]
-        if unknown:
-            await disk.run(_link, unknown, target)
-            _log.warning("%d files that no job names are kept in %s", len(unknown), target)
-        await asyncio.to_thread(write_atomically, RealDisk(), self._note, due)
-        self._done_for = due
+        """To be called before blobs are collected. Raises Unavailable before ``history``, and StoreError."""
+        async with self._turn:
+            if not (due := self._due(state)):
+                return
+            if self._named is None:
+                raise Unavailable("this node is not registered yet")
+            disk, target = self._disk, self._config.store_dir / DIRECTORY
+            needed = await disk.blobs_of(self._named)
+            unknown = [
+                disk.blobs.path(name)
+                for name, claimed_ns in (await disk.run(disk.blobs.listing)).items()
+                if trees.is_name(name) and name not in needed and claimed_ns < self._started_ns
+            ]
+            if unknown:
+                await disk.run(_link, unknown, target)
+                _log.warning("%d files that no job names are kept in %s", len(unknown), target)
+            await disk.run(write_atomically, RealDisk(), self._note, due)
+            self._done_for, self._named = due, None
 
     def _due(self, state: ClusterState) -> bytes:
         newest = b"%d\n" % state.refoundings[-1].index if state.refoundings else b""

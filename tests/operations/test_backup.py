@@ -13,8 +13,9 @@ import pytest
 
 from distroml import trees
 from distroml.client import AsyncClient
-from distroml.errors import NotFound, PermissionDenied
+from distroml.errors import InvalidRequest, NotFound, PermissionDenied, StoreError
 from distroml.local_cluster import LocalCluster, LocalNode
+from distroml.runtime.blobs.directory import BlobDirectory
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import SLOW_NODES, long_spec, until_status
 from tests.operations.procedures import Procedure, ended, voters
@@ -108,8 +109,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         await client.revoke_token(reader["token_id"])
         gate.write_text("40")
         calm = {one: await client.wait(one, timeout_s=90) for one in (local, shared, scripted)}
-        (tmp_path / "code/later.txt").write_text("later")
-        later = await client.submit(script | {"code": await client.upload_code(tmp_path / "code")})
+        later = await client.submit(script)
         await client.wait(later["job_id"], timeout_s=90)
         await cluster.until(
             lambda: asyncio.to_thread((b.data_dir / "history" / later["job_id"]).exists),
@@ -118,19 +118,8 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         )
         for node in (a, b, c):
             node.power_off()
-        blob = trees.name_of(b"later")
-        shutil.copy(cluster.copies(f"blobs/{blob}")[0], tmp_path / blob)
-        (b.store_dir / "blobs").mkdir(exist_ok=True)
-        shutil.copy(tmp_path / blob, b.store_dir / "blobs")
+        blob = BlobDirectory(b.store_dir / "blobs").put_bytes(b"of a later job")
         shutil.rmtree(a.data_dir)
-        shutil.rmtree(
-            tmp_path
-            / "bucket"
-            / shared
-            / calm[shared]["run_id"]
-            / "checkpoints/ckpt_step_00000010",
-            True,
-        )
 
         places = {"gpu-1:7101": a.peer_address, "cluster.tar": cluster.directory / "cluster.tar"}
         with Procedure("operations/backup.md", "Restoring", cluster, places) as page:
@@ -161,9 +150,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         assert await voters(cluster) == ["a", "b"]
         assert any((b.data_dir / "unlisted" / later["job_id"]).iterdir())
         kept = b.store_dir / "unlisted" / blob
-        await cluster.until(
-            lambda: asyncio.to_thread(kept.exists), bool, "the later code to be kept"
-        )
+        await cluster.until(lambda: asyncio.to_thread(kept.exists), bool, "the blob to be kept")
 
 
 async def test_a_backup_says_which_files_no_node_gave(
@@ -179,6 +166,10 @@ async def test_a_backup_says_which_files_no_node_gave(
             for _ in range(2):
                 assert f"Missing: job {job['job_id']}" in await page.run(exit_code=74)
             await page.run("tar")
+        with pytest.raises(InvalidRequest, match="exists"):
+            await client.backup(cluster.directory / "cluster.tar")
+        with pytest.raises(StoreError, match="cannot be written"):
+            await client.backup(tmp_path / "nowhere/b.tar")
         with tarfile.open(cluster.directory / "cluster.tar") as archive:
             assert f"store/blobs/{code}" in archive.getnames()
 

@@ -113,3 +113,17 @@ async def test_a_store_that_is_not_mounted_has_lost_nothing(world: BlobWorld) ->
         await world.blobs["a"].bring(name, world.job)
     with pytest.raises(StoreError, match="mount or make it"):
         await world.save("a", {"log": b"new"})
+
+
+async def test_of_a_restored_job_only_what_it_has_written_since_is_deleted(
+    world: BlobWorld,
+) -> None:
+    await world.save("a", {"ckpt": b"of the lost cluster"})
+    await world.stop("a")
+    world.change(restored=True, folder=None)
+    world.start("a")
+    for data in (b"superseded", b"newest"):
+        await world.save("a", {"ckpt": data})
+    await world.collect(SUPERSEDED_GRACE_S)
+    kept = [writers(world, data) for data in (b"of the lost cluster", b"superseded", b"newest")]
+    assert kept == ["a", "", "a"]
