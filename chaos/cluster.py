@@ -66,6 +66,8 @@ class ChaosNode:
         self.failpoints_path = log_path.with_suffix(".failpoints.json")
         self.log_path = log_path
         self.starts = 0
+        self.is_to_forget = False
+        """Whether a fault is about to take its Raft log."""
         self.environ: dict[str, str] = {}
         self._command = command
         self._process: subprocess.Popen[bytes] | None = None
@@ -222,6 +224,10 @@ class Cluster:
         self.objects: ObjectStore | None = None
         self.lost_directories: set[str] = set()
         """Nodes that lost files of their data directory in this run; never more than a minority."""
+        self.unproven_voters: set[str] = set()
+        """Voters that lost their Raft log, all or the newest, and were not seen to count again."""
+        self.removed_voters: set[str] = set()
+        """Nodes that may be learners now. Together with the unproven ones never more than a minority."""
         self._mark = own_mark()
         self._names = [chr(ord("a") + number) for number in range(nodes)]
         self._slots = slots

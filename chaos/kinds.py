@@ -21,6 +21,7 @@ class Family(StrEnum):
     DISK = "disk"
     STORE = "store"
     TIME = "time"
+    CLUSTER = "cluster"
 
 
 class Need(StrEnum):
@@ -275,6 +276,14 @@ KINDS: tuple[Kind, ...] = (
         choices={"node": _NODE},
     ),
     Kind(
+        name="disks-eaten",
+        family=_D,
+        does="takes each byte that becomes free on the disk of one node, or of all",
+        needs=(Need.DISKS,),
+        lasts_s=(3.0, 12.0),
+        choices={"node": ("leader", "any", "all")},
+    ),
+    Kind(
         name="sync-error",
         family=_D,
         does="fsync fails with EIO on a node's disk (failpoint)",
@@ -329,6 +338,13 @@ KINDS: tuple[Kind, ...] = (
         does="power failure of a node that comes back with an older copy of all its data but the Raft log; likewise",
         lasts_s=(0.5, 6.0),
         choices={"node": _NODE, "age_s": (2.5, 5.0)},
+    ),
+    Kind(
+        name="directory-restored",
+        family=_D,
+        does="a voter is stopped or killed, and comes back from an older copy of its data directory; of a minority at a time",
+        lasts_s=(0.5, 6.0),
+        choices={"node": _NODE, "age_s": (1.0, 2.5, 5.0), "how": ("stopped", "killed")},
     ),
     Kind(
         name="store-down",
@@ -386,6 +402,19 @@ KINDS: tuple[Kind, ...] = (
         does="the wall clock of a node's processes jumps, and back again",
         lasts_s=(1.0, 20.0),
         choices={"node": _NODE, "offset_s": (-86_400.0, -30.0, 0.5, 30.0, 3_600.0, 86_400.0)},
+    ),
+    Kind(
+        name="voter-removed",
+        family=Family.CLUSTER,
+        does="removes a voter that runs or is dead, or kills the leader meanwhile; then adds it again",
+        lasts_s=(1.0, 12.0),
+        choices={"node": _NODE, "how": ("runs", "runs", "dead", "leader-dies")},
+    ),
+    Kind(
+        name="host-fails",
+        family=Family.CLUSTER,
+        does="kills each worker that one host starts; then takes the host back, if it was set aside",
+        lasts_s=(3.0, 15.0),
     ),
 )
 ON_REQUEST: tuple[Kind, ...] = (

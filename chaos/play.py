@@ -42,6 +42,8 @@ class Player:
         self.inflicted: list[str] = []
         """Kinds of the faults that struck, in order."""
         self.missed: list[Missed] = []
+        self.not_mended = ""
+        """What the cluster refused its operator after the faults."""
 
     async def play(self) -> None:
         """To the end of the schedule's duration, and until everything is taken back.

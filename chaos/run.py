@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Struct
 
 import distroml
-from chaos import aftermath, dataset, leftovers, report
+from chaos import aftermath, dataset, leftovers, operating, report
 from chaos.checkers import Limits, counts, judge
 from chaos.cluster import HTTP_PORT, PEER_PORT, SLOTS, CannotStart, Cluster
 from chaos.ending import END_TIMEOUT_S
@@ -151,7 +151,7 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
             await aftermath.settle(
                 cluster,
                 workload,
-                warm=lambda: _warm_or_not(cluster),
+                warm=lambda: _warm_or_not(cluster, player),
                 end_timeout_s=plan.end_timeout_s,
             )
             over.set()
@@ -170,12 +170,13 @@ def _aimed_at(schedule: Schedule) -> tuple[str, ...]:
     return kept_in(OBJECTS) if aimed else ()
 
 
-async def _warm_or_not(cluster: Cluster) -> None:
+async def _warm_or_not(cluster: Cluster, player: Player) -> None:
     """A node that does not come back is a matter for the checkers: its jobs and replicas tell."""
     try:
         await cluster.wait_warm()
     except CannotStart as error:
         _log.error("%s", error)
+    player.not_mended = await operating.mend(cluster)
 
 
 def _left(cluster: Cluster, known: leftovers.Before) -> list[Leftover]:
@@ -192,6 +193,8 @@ def _left(cluster: Cluster, known: leftovers.Before) -> list[Leftover]:
 
 def _judge(folder: Path, player: Player) -> Result:
     violations = judge_again(folder)
+    if player.not_mended and not serious(violations):
+        raise Invalid(player.not_mended)
     if violations and not serious(violations):
         missed = "; ".join(f"{one.planned.kind}: {one.why}" for one in player.missed)
         why = "; ".join(one.what for one in violations)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.faults import disk, network, process, script, store, time
+from chaos.faults import cluster, disk, network, process, script, store, time
 from chaos.faults.strike import Inflict
 
 INFLICT: dict[str, Inflict] = {
@@ -12,5 +12,6 @@ INFLICT: dict[str, Inflict] = {
     **disk.INFLICT,
     **store.INFLICT,
     **time.INFLICT,
+    **cluster.INFLICT,
 }
 """Name of a kind -> what does it."""

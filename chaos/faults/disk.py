@@ -1,20 +1,19 @@
-"""Faults of disks: full, failing and slow ones, damaged checkpoints, data directories that are lost or old.
-
-An older copy of ``raft/`` is never put back: a voter that forgets what it has promised breaks Raft, and no cluster can
-notice it (architecture, "Lost data directories"). What can be old is everything else in the data directory.
-"""
+"""Faults of disks: full, failing and slow ones, damaged checkpoints, data directories that are lost or old."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import shutil
+import signal
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from chaos.cluster import ChaosNode
+from chaos.faults.cluster import claim_vote
 from chaos.faults.moments import POLL_S, checkpoint_directories
 from chaos.faults.process import power_off
-from chaos.faults.strike import Inflict, Inflicted, Strike, TakeBack, Unfit
+from chaos.faults.strike import Inflict, Inflicted, Strike, TakeBack, Unfit, repeat
 from chaos.processes import Process, Role
 from chaos.schedule import minority
 from chaos.under_test.failpoints import Failpoints, SyncFault
@@ -35,6 +34,21 @@ async def full(strike: Strike) -> Inflicted:
         node.disk.empty()
 
     return Inflicted(nodes=(node.name,), detail={"taken_bytes": taken}, take_back=take_back)
+
+
+async def eaten(strike: Strike) -> Inflicted:
+    """Every byte that becomes free is taken again, as by a job that keeps writing; on one node or on all."""
+    everywhere = strike.choice("node") == "all"
+    nodes = list(strike.cluster.nodes.values()) if everywhere else [await strike.node()]
+    strike.strikes_now()
+    stop = repeat(lambda: [node.disk.fill() for node in nodes], POLL_S)
+
+    async def take_back() -> None:
+        await stop()
+        for node in nodes:
+            node.disk.empty()
+
+    return Inflicted(nodes=tuple(node.name for node in nodes), detail={}, take_back=take_back)
 
 
 async def sync_fails(strike: Strike) -> Inflicted:
@@ -150,8 +164,10 @@ async def damage_blobs(strike: Strike) -> Inflicted:
 async def lose_directory(strike: Strike) -> Inflicted:
     """Power failure, and the data directory is gone; of a minority in one run (see ``who_may_forget``)."""
     node = await who_may_forget(strike)
-    await _off(strike, node)
-    shutil.rmtree(node.data_dir)
+    await claim_vote(strike, node, strike.cluster.unproven_voters)
+    with _forgetting(node):
+        await _off(strike, node)
+        shutil.rmtree(node.data_dir)
     lost = sorted(strike.cluster.lost_directories)
     return Inflicted(nodes=(node.name,), detail={"lost": lost}, take_back=_return(strike, node))
 
@@ -178,32 +194,89 @@ async def who_may_forget(strike: Strike) -> ChaosNode:
 async def stale_directory(strike: Strike) -> Inflicted:
     """Power failure, and all but the Raft log is as it was before the agent's last restart; of a minority in one run."""
     node, age_s = await who_may_forget(strike), float(strike.choice("age_s"))
-    copy = node.disk.path / "older"
-    shutil.rmtree(copy, ignore_errors=True)
-    try:
-        shutil.copytree(node.data_dir, copy, ignore=_not_to_be_copied)
-    except shutil.Error as error:  # a file went away under it
-        shutil.rmtree(copy, ignore_errors=True)
-        raise Unfit(f"the data directory could not be copied: {error}") from None
+    copy = _copy(strike, node, but={RAFT})
     if agent := node.agent():
         agent.kill()  # the next incarnation's number is not in the copy
     await asyncio.sleep(age_s)
     await _off(strike, node)
+    _put_back(node, copy, but={RAFT})
+    return Inflicted(nodes=(node.name,), detail={"age_s": age_s}, take_back=_return(strike, node))
+
+
+async def restore_directory(strike: Strike) -> Inflicted:
+    """A voter is stopped or killed, and comes back from an older copy of its data directory, Raft log included.
+
+    Any voter may be the next. Its checkpoints and blobs go back too if it may lose them (see ``who_may_forget``); else they stay,
+    as on a disk of their own.
+    """
+    cluster, node = strike.cluster, await strike.node()
+    await claim_vote(strike, node, cluster.unproven_voters)
+    if len(cluster.lost_directories) < minority(len(cluster.nodes)):
+        cluster.lost_directories.add(node.name)
+    kept = set() if node.name in cluster.lost_directories else {node.store_dir.name}
+    with _forgetting(node):
+        copy = _copy(strike, node, but=kept)
+        await asyncio.sleep(float(strike.choice("age_s")))
+        node.hold(strike.fault)
+        if strike.choice("how") == "stopped" and (agent := node.agent()):
+            agent.signal(signal.SIGTERM)
+            ends_s = cluster.clock() + DYING_TIMEOUT_S
+            while agent.alive and cluster.clock() < ends_s:  # noqa: ASYNC110 - it tells nobody
+                await asyncio.sleep(POLL_S)
+        await _off(strike, node)
+        _put_back(node, copy, but=kept)
+    detail = {"kept": sorted(kept)}
+    return Inflicted(nodes=(node.name,), detail=detail, take_back=_return(strike, node))
+
+
+@contextlib.contextmanager
+def _forgetting(node: ChaosNode) -> Iterator[None]:
+    node.is_to_forget = True
+    try:
+        yield
+    finally:
+        node.is_to_forget = False
+
+
+def _copy(strike: Strike, node: ChaosNode, *, but: Collection[str]) -> Path:
+    """Copy the data directory while the agent stands still, as a snapshot of its disk would."""
+
+    def left_out(directory: str, names: list[str]) -> list[str]:
+        is_top = Path(directory) == node.data_dir
+        return [
+            name
+            for name in names
+            if (is_top and name in but)
+            or name.endswith(_SOCKETS_AND_LOCKS)
+            or _is_channel(Path(directory, name))
+        ]
+
+    def copy_file(source: str, target: str) -> None:
+        with contextlib.suppress(FileNotFoundError):  # workers go on
+            shutil.copy2(source, target)
+
+    copy, agent = node.disk.path / f"older-{strike.fault}", node.agent()
+    if agent is None or not agent.signal(signal.SIGSTOP):
+        raise Unfit(f"node {node.name} has just ended")
+    try:
+        shutil.copytree(
+            node.data_dir, copy, symlinks=True, ignore=left_out, copy_function=copy_file
+        )
+    except shutil.Error as error:
+        shutil.rmtree(copy, ignore_errors=True)
+        raise Unfit(f"the data directory could not be copied: {str(error)[:200]}") from None
+    finally:
+        agent.signal(signal.SIGCONT)
+    return copy
+
+
+def _put_back(node: ChaosNode, copy: Path, *, but: Collection[str]) -> None:
     for entry in node.data_dir.iterdir():
-        if entry.name != RAFT:
+        if entry.name not in but:
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
     for entry in copy.iterdir():
         entry.rename(node.data_dir / entry.name)
     copy.rmdir()
-    return Inflicted(nodes=(node.name,), detail={"age_s": age_s}, take_back=_return(strike, node))
-
-
-def _not_to_be_copied(directory: str, names: list[str]) -> list[str]:
-    return [
-        name
-        for name in names
-        if name == RAFT or name.endswith(_SOCKETS_AND_LOCKS) or _is_channel(Path(directory, name))
-    ]
 
 
 def _is_channel(path: Path) -> bool:
@@ -230,6 +303,7 @@ def _return(strike: Strike, node: ChaosNode) -> TakeBack:
 
 INFLICT: dict[str, Inflict] = {
     "disk-full": full,
+    "disks-eaten": eaten,
     "sync-error": sync_fails,
     "sync-slow": sync_fails,
     "shard-deleted": damage_shard,
@@ -238,4 +312,5 @@ INFLICT: dict[str, Inflict] = {
     "blobs-flipped": damage_blobs,
     "directory-lost": lose_directory,
     "directory-stale": stale_directory,
+    "directory-restored": restore_directory,
 }

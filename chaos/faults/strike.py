@@ -139,6 +139,24 @@ Inflict = Callable[[Strike], Coroutine[None, None, Inflicted]]
 _FINAL = frozenset({"COMPLETED", "FAILED", "CANCELLED"})
 
 
+def repeat(harm: Callable[[], object], pause_s: float) -> Callable[[], Awaitable[None]]:
+    """Do something now and again and again, in a thread. Returns what ends that, after the last time."""
+    enough = asyncio.Event()
+
+    async def again() -> None:
+        while not enough.is_set():
+            await asyncio.to_thread(harm)
+            await asyncio.sleep(pause_s)
+
+    task = asyncio.create_task(again(), name="repeat")
+
+    async def stop() -> None:
+        enough.set()
+        await task
+
+    return stop
+
+
 def told(processes: Sequence[Process]) -> list[str]:
     """Processes for people: ``worker 123 of b``."""
     return [f"{p.role} {p.pid} of {p.node}" for p in processes]

@@ -11,6 +11,7 @@ import pytest
 
 from chaos import play
 from chaos.cluster import Cluster
+from chaos.faults.cluster import claim_vote
 from chaos.faults.disk import who_may_forget
 from chaos.faults.strike import Inflicted, Strike, Unfit
 from chaos.play import Player
@@ -162,3 +163,25 @@ async def test_files_of_a_minority_only_are_lost_whatever_is_drawn() -> None:
     cluster.nodes[first].running = False
     with pytest.raises(Unfit, match="lost files before"):
         await strikes("directory-lost", 0.0)
+
+
+async def test_the_next_voter_forgets_or_is_removed_only_once_the_last_one_counts_again() -> None:
+    nodes = {name: SimpleNamespace(name=name, is_to_forget=False) for name in "abc"}
+    details = {"raft_proven": True}
+
+    async def health(name: str) -> dict[str, Any]:
+        return {"details": details}
+
+    cluster: Any = SimpleNamespace(
+        nodes=nodes, unproven_voters=set(), removed_voters=set(), health=health, clock=lambda: 0.0
+    )
+    strike = Strike(cluster, Planned(at_s=0.0, kind="voter-removed", lasts_s=1.0), 0)
+    await claim_vote(strike, cluster.nodes["a"], cluster.unproven_voters)
+    for is_to_forget in (True, False):  # proven still, and then not yet
+        nodes["a"].is_to_forget = details["raft_proven"] = is_to_forget
+        with pytest.raises(Unfit, match="a must count"):
+            await claim_vote(strike, cluster.nodes["b"], cluster.removed_voters)
+    details["raft_proven"] = True
+    await claim_vote(strike, cluster.nodes["b"], cluster.removed_voters)
+    with pytest.raises(Unfit, match="b must count"):
+        await claim_vote(strike, cluster.nodes["a"], cluster.unproven_voters)
