@@ -65,7 +65,7 @@ test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kube
 
 test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
 	@$(BIN)/python -m chaos mutants --short
-	@$(BIN)/python -m chaos run --seed 7,fresh --duration 60
+	@$(BIN)/python -m chaos run --seed 1250,fresh --duration 60
 
 check: $(STAMP) ## lint, format, types and import rules
 	@$(BIN)/ruff check .

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -104,3 +107,11 @@ def test_what_the_machine_cannot_do_is_left_out() -> None:
     assert not any(kind.family is Family.NETWORK for kind in usable)
     assert "disk-full" in {kind.name for kind in usable}
     assert possible(KINDS, set(Need)) == KINDS
+
+
+def test_the_fixed_seed_of_the_build_meets_what_operators_meet() -> None:
+    makefile = (Path(__file__).parents[2] / "Makefile").read_text()
+    ((seed, duration_s),) = re.findall(r"--seed (\d+),fresh --duration (\d+)", makefile)
+
+    drawn = {one.kind for one in draw(int(seed), float(duration_s), 3, KINDS).planned}
+    assert drawn >= {"disks-eaten", "host-fails", "directory-restored", "voter-removed"}
