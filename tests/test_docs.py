@@ -51,7 +51,15 @@ def test_links_lead_somewhere(document: Path) -> None:
 def test_every_page_is_in_the_readme_or_in_an_overview() -> None:
     overviews = [
         ROOT / "docs" / f"{name}.md"
-        for name in ("architecture", "datasets", "deploy", "scripts", "strategies", "training")
+        for name in (
+            "architecture",
+            "datasets",
+            "deploy",
+            "operations",
+            "scripts",
+            "strategies",
+            "training",
+        )
     ]
     linked = {
         (document.parent / target).resolve()
