@@ -8,6 +8,7 @@ import time
 
 import msgspec
 
+from distroml.client import Json
 from distroml.errors import DistroMLError, InvalidRequest
 from distroml.kubernetes import scaling
 from distroml.kubernetes.clients import Cluster, Kubernetes
@@ -55,12 +56,25 @@ class Autoscaler:
     async def _needed(self, replicas: int, nodes: list[scaling.Node]) -> int:
         bounds = self._bounds
         max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
-        try:
-            demand = await self._cluster.demand(max_slots, bounds.learner_slots)
-        except InvalidRequest as error:
-            if error.field != "node_slots":
-                raise
-            demand = await self._cluster.demand(max_slots)  # a node of an earlier version
+        demand = await self._demand(max_slots)
         with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
+        # Only a learner that runs can tell when a secret or a label has been added.
+        own_slots = max(demand.get("pool_slots", 0), min(1, demand.get("unsuited", 0)))
         one_node = demand.get("one_node", ())
-        return scaling.needed(bounds, replicas, demand["slots"], nodes, with_workers, one_node)
+        return scaling.needed(
+            bounds, replicas, demand["slots"], nodes, with_workers, one_node, own_slots
+        )
+
+    async def _demand(self, max_slots: int) -> Json:
+        """Asked without the parameters that a node of an earlier version refuses."""
+        asked: Json = {
+            "node_slots": self._bounds.learner_slots,
+            "node_prefix": f"{scaling.STATEFUL_SET}-",
+        }
+        while True:
+            try:
+                return await self._cluster.demand(max_slots, **asked)
+            except InvalidRequest as error:
+                if error.field not in asked:
+                    raise
+                del asked[error.field]

@@ -35,6 +35,7 @@ class Node(Struct, frozen=True, kw_only=True):
     status: NodeStatus
     slots: int
     slots_used: int = 0
+    role: str = "learner"
     unfit: str = ""
     set_aside: dict[str, object] | None = None
     draining: bool = False
@@ -93,15 +94,17 @@ def needed(
     nodes: Sequence[Node],
     with_workers: Set[str],
     one_node: Sequence[int] = (),
+    own_slots: int = 0,
 ) -> int:
-    """Enough learners for the jobs within the bounds, and at least all up to the last busy one.
+    """Enough learners for the jobs within the bounds, and at least all up to the last one that is busy or votes.
 
     Args:
         with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
             but hold its state.
         one_node: the slots of each job that waits for them on one node. What several nodes have left is of no use to it.
+        own_slots: those that other nodes cannot provide.
     """
-    for_jobs = math.ceil((slots_wanted - other_slots(nodes)) / bounds.learner_slots)
+    for_jobs = math.ceil(max(slots_wanted - other_slots(nodes), own_slots) / bounds.learner_slots)
     for ordinal in sorted(
         one.ordinal for one in nodes if one.set_aside and one.ordinal is not None
     ):
@@ -109,7 +112,8 @@ def needed(
     for_jobs = max(for_jobs, _to_hold(bounds, one_node, nodes))
     busy = {node.name for node in nodes if node.slots_used} | with_workers
     kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)
-    return max(bounds.min_learners, min(for_jobs, bounds.max_learners), *kept)
+    voters = (one.ordinal + 1 for one in nodes if one.role == "voter" and one.ordinal is not None)
+    return max(bounds.min_learners, min(for_jobs, bounds.max_learners), *kept, *voters)
 
 
 def plan(replicas: int, target: int, nodes: Sequence[Node]) -> Plan:

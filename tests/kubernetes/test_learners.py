@@ -12,9 +12,11 @@ from distroml.errors import InvalidRequest
 from distroml.kubernetes.clients import Cluster
 from distroml.kubernetes.learners import Autoscaler
 from distroml.kubernetes.scaling import Bounds, learner_name
+from distroml.model.inventory import Inventory
+from distroml.reports import NodeReport
 from tests.builders import node as registration
 from tests.http import node as http
-from tests.http.node import Api, MemoryNode
+from tests.http.node import Api, MemoryNode, Observed
 
 BOUNDS = Bounds(learner_slots=8, min_learners=0, max_learners=5, scale_down_delay_s=0)
 
@@ -87,10 +89,55 @@ async def test_an_elastic_job_wants_no_more_than_a_node(served: Api) -> None:
 
 async def test_nodes_of_an_earlier_version_are_asked_as_before(served: Api) -> None:
     class Earlier(Cluster):
-        async def demand(self, max_slots: int | None = None, node_slots: int | None = None) -> Any:
+        async def demand(
+            self,
+            max_slots: int | None = None,
+            node_slots: int | None = None,
+            node_prefix: str | None = None,
+        ) -> Any:
+            if node_prefix is not None:
+                raise InvalidRequest("Unknown query parameter 'node_prefix'.", field="node_prefix")
             if node_slots is not None:
                 raise InvalidRequest("Unknown query parameter 'node_slots'.", field="node_slots")
             return {"slots": (await super().demand(max_slots))["slots"]}
 
     submit(served, 8)
     assert await scaled(served, client=Earlier) == 1
+
+
+def reports(served: Api, name: str, **has: Any) -> None:
+    if name != "a":
+        served.node.apply(registration(name, slots=8))
+    report = NodeReport(
+        node=name, incarnation=1, sequence=1, at=0, slots=8, inventory=Inventory(**has)
+    )
+    served.node.reports[name] = Observed(report)
+
+
+@pytest.mark.parametrize(
+    ("fields", "learners"),
+    [
+        ({"node_selector": "pool=burst"}, 3),
+        ({"node_selector": "pool=brust"}, 1),
+        ({"node_selector": "node=distroml-learner-0"}, 1),
+        ({"secrets": ["KEY"]}, 3),
+        ({"secrets": ["KYE"]}, 1),
+        ({"dataset": "digits"}, 1),
+    ],
+)
+async def test_one_learner_stays_and_none_is_added_for_jobs_that_it_does_not_suit(
+    served: Api, fields: dict[str, Any], learners: int
+) -> None:
+    has = {"secrets": {"default": ("KEY",)}, "packages": {"sklearn": False}}
+    reports(served, "a", secrets={}, packages={"sklearn": False})
+    reports(served, learner_name(0), labels={"pool": "burst"}, **has)
+    served.node.submit(resources={"workers": 17}, **fields)
+    assert await scaled(served, 1) == learners
+
+
+async def test_free_slots_of_other_nodes_do_not_serve_a_job_that_they_do_not_suit(
+    served: Api,
+) -> None:
+    reports(served, "a")
+    served.node.submit(resources={"workers": 1}, node_selector="pool=burst")
+    assert await scaled(served) == 1

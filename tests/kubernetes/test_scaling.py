@@ -46,3 +46,8 @@ def test_learners_make_up_for_nodes_that_are_set_aside():
     aside = {"projects": ["*"]}
     nodes = [Node(name="gpu", status=NodeStatus.ALIVE, slots=8, set_aside=aside)]
     assert needed(BOUNDS, 1, 2, [*nodes, learner(0, set_aside=aside)], set()) == 2
+
+
+@pytest.mark.parametrize("replicas", [2, 8])
+def test_a_learner_that_has_become_a_voter_stays_or_is_brought_back(replicas):
+    assert needed(BOUNDS, replicas, 0, [learner(5, "LOST", role="voter")], set()) == 6

@@ -25,9 +25,18 @@ class ClusterCalls(Calls):
         """Slots, memory and processor use of each node."""
         return await self._transport.call("GET", "/api/cluster/resources")
 
-    async def demand(self, max_slots: int | None = None, node_slots: int | None = None) -> Json:
-        """The slots that jobs would use if the cluster could grow to ``max_slots``, by nodes of ``node_slots``."""
-        params = {"max_slots": max_slots, "node_slots": node_slots}
+    async def demand(
+        self,
+        max_slots: int | None = None,
+        node_slots: int | None = None,
+        node_prefix: str | None = None,
+    ) -> Json:
+        """The slots that jobs would use if the cluster could grow to ``max_slots``, by nodes of ``node_slots``.
+
+        Args:
+            node_prefix: new nodes have the labels, secrets and packages of those whose names begin so.
+        """
+        params = {"max_slots": max_slots, "node_slots": node_slots, "node_prefix": node_prefix}
         return await self._transport.call("GET", "/api/cluster/demand", params=params)
 
     async def leader(self) -> Json:

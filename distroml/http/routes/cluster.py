@@ -25,8 +25,9 @@ from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
 from distroml.http.limits import Query, Read
 from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views import cluster as views
-from distroml.model import NodeStatus
-from distroml.runtime.coordinator.demand import demand_of
+from distroml.model import GONE, NodeStatus
+from distroml.model.inventory import Inventory
+from distroml.runtime.coordinator.demand import demand_of, pool_demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
 """Time within which another leader must be seen; shorter than clients wait for an answer."""
@@ -59,6 +60,12 @@ class DemandQuery(Read, frozen=True, kw_only=True):
             description="those of a node that it adds; jobs that need more on one node do not count"
         ),
     ] = None
+    node_prefix: Annotated[
+        Annotated[str, Meta(min_length=1, max_length=63)] | None,
+        Meta(
+            description="how the names of its nodes begin; jobs that those do not suit do not count"
+        ),
+    ] = None
 
 
 class DemandView(Struct, frozen=True, omit_defaults=True):
@@ -71,13 +78,30 @@ class DemandView(Struct, frozen=True, omit_defaults=True):
             description="for each of these jobs that waits for slots on one node, the fewest that it needs"
         ),
     ] = []
+    pool_slots: Annotated[
+        int, Meta(description="with node_prefix: those of jobs that no other node suits")
+    ] = 0
+    unsuited: Annotated[
+        int, Meta(description="with node_prefix: queued jobs that its nodes do not suit")
+    ] = 0
 
 
 async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
     """The slots that jobs want. It looks at every job, so it runs in a thread."""
     state = call.services.state()
-    demand = await asyncio.to_thread(demand_of, state, query.max_slots, query.node_slots)
-    return json_response(DemandView(demand.slots, demand.one_node))
+    bounds = (state, query.max_slots, query.node_slots)
+    if query.node_prefix is None:
+        return json_response(DemandView(*await asyncio.to_thread(demand_of, *bounds)))
+    observed = call.services.observed()
+    up = {
+        name: observed[name].report.inventory if name in observed else Inventory()
+        for name, node in state.nodes.items()
+        if node.slots
+        and node.status not in GONE
+        and (not node.drained or name.startswith(query.node_prefix))
+    }
+    found = await asyncio.to_thread(pool_demand_of, *bounds, query.node_prefix, up)
+    return json_response(DemandView(*found.demand, found.pool_slots, found.unsuited))
 
 
 async def get_nodes(call: Call, query: Read) -> web.StreamResponse:

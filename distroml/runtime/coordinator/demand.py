@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
 from distroml.consensus.usage import (
@@ -15,7 +19,10 @@ from distroml.consensus.usage import (
     workers_allowed,
 )
 from distroml.model import LIMITABLE, Job, JobStatus
+from distroml.model.inventory import Inventory
+from distroml.runtime.coordinator.eligibility import suits
 from distroml.runtime.coordinator.fair_share import Tenant, tenants_of
+from distroml.runtime.coordinator.needs import Needs, needs_of
 from distroml.runtime.coordinator.queue_window import present_part
 from distroml.runtime.coordinator.storage_quota import full_projects
 
@@ -27,17 +34,63 @@ class Demand(NamedTuple):
     """For each of these jobs that waits for slots on one node, the fewest that it needs; those that recover first."""
 
 
-def demand_of(state: ClusterState, max_slots: int, node_slots: int | None = None) -> Demand:
+class PoolDemand(NamedTuple):
+    """For an autoscaler that adds nodes of one kind, its pool."""
+
+    demand: Demand
+    pool_slots: int
+    """What the jobs want that no node outside of the pool suits."""
+    unsuited: int
+    """Queued jobs that a new node would not suit."""
+
+
+def pool_demand_of(
+    state: ClusterState,
+    max_slots: int,
+    node_slots: int | None,
+    prefix: str,
+    up: Mapping[str, Inventory],
+) -> PoolDemand:
+    """Like ``demand_of``, if new nodes have what those ``up`` have whose names begin with ``prefix``; anything while none is up."""
+    pool = [(prefix, has) for name, has in up.items() if name.startswith(prefix)]
+    others = [(name, has) for name, has in up.items() if not name.startswith(prefix)]
+    unsuited = _unsuited(state, pool) if pool else set()
+    confined = {job_id: state.jobs[job_id] for job_id in _unsuited(state, others)}
+    return PoolDemand(
+        demand_of(state, max_slots, node_slots, unsuited),
+        demand_of(replace(state, jobs=confined), max_slots, node_slots, unsuited).slots,
+        sum(state.jobs[one].status is JobStatus.QUEUED for one in unsuited),
+    )
+
+
+def _unsuited(state: ClusterState, nodes: Sequence[tuple[str, Inventory]]) -> set[str]:
+    """The active jobs that none of these nodes suits."""
+
+    @functools.cache
+    def is_met(needs: Needs) -> bool:
+        return any(suits(needs, name, has) for name, has in nodes)
+
+    return {job.job_id for job in state.active_jobs() if not is_met(needs_of(job))}
+
+
+def demand_of(
+    state: ClusterState,
+    max_slots: int,
+    node_slots: int | None = None,
+    unsuited: Set[str] = frozenset(),
+) -> Demand:
     """What jobs want of a cluster that can grow to ``max_slots``, by nodes of ``node_slots`` (None: of any size).
 
     Jobs that more nodes would not start do not count: paused ones, those that wait for another job or their
     project's quota, those that need more than ``max_slots``, and those that need more than ``node_slots`` on one node.
+    Those ``unsuited`` to new nodes count with what they have.
     """
     per_node = max_slots if node_slots is None else node_slots
     active = [job for job in state.active_jobs() if not _fits_no_new_node(job, per_node)]
     active.sort(key=lambda job: (-job.spec.priority, job.submit_index))
     full = full_projects(state, present_part(state, state.index))
     tenants = tenants_of(state, active, full)
+    active = [job for job in active if job.job_id not in unsuited]
     jobs: dict[str, list[Job]] = {project: [] for project in tenants}
     for job in active:
         jobs[job.project].append(job)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from distroml.model import GONE, Job, JobStatus
 from distroml.model.inventory import EXTRAS, Inventory
-from distroml.node_labels import NAME_LABEL, terms_of
+from distroml.node_labels import NAME_LABEL, Term, terms_of
 from distroml.projects import DEFAULT_PROJECT
 from distroml.runtime.coordinator.needs import Needs, needs_of
 from distroml.runtime.coordinator.shortfall import MAX_NAMED, named
@@ -57,6 +57,11 @@ def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
     return (max(others, default=0) if resources.one_node else sum(others)) >= resources.fewest
 
 
+def suits(needs: Needs, name: str, has: Inventory) -> bool:
+    """Whether a node matches the selector and lacks nothing, whatever its state."""
+    return not _unmet_term(needs.selector, name, has) and not any(_missing(needs, has))
+
+
 def closed_to(barred: Set[str], hosts: Mapping[str, Host]) -> dict[str, Host]:
     """The hosts as a running job sees them: its ranks may stay on those that are barred, and no others come."""
     return {
@@ -87,17 +92,22 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
 
 def _mismatch(selector: str, view: NodeView) -> list[str]:
     """The first condition that does not hold, with a place for the names of nodes."""
-    if not selector:
-        return []
-    labels = view.inventory.labels | {NAME_LABEL: view.node.name}
-    term = next((one for one in terms_of(selector) if not one.holds(labels)), None)
+    term = _unmet_term(selector, view.node.name, view.inventory)
     if term is None:
         return []
     if term.name == NAME_LABEL:
         return [f"node_selector '{term.text}' does not match {{}}"]
+    labels = view.inventory.labels
     has = f"{term.name}={labels[term.name]}" if term.name in labels else f"no label {term.name}"
     has = has if view.report or view.returned else "labels not reported"
     return [f"node_selector '{term.text}' does not match {{}} ({has})"]
+
+
+def _unmet_term(selector: str, name: str, has: Inventory) -> Term | None:
+    if not selector:
+        return None
+    labels = has.labels | {NAME_LABEL: name}
+    return next((one for one in terms_of(selector) if not one.holds(labels)), None)
 
 
 def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
