@@ -132,3 +132,11 @@ async def test_load_and_gpus_are_as_reported_until_the_node_is_lost(
     node.apply(c.SetNodeStatus(name="a", incarnation=1, status=NodeStatus.LOST, reason="silent"))
     assert await series(api, "node_status", "status") == {"LOST": 1}
     assert await series(api, "node_memory_bytes", "node") == {}
+
+
+async def test_a_sweep_hides_no_job_of_another_project(api: Api, node: MemoryNode) -> None:
+    add_project(node, "speech")
+    for number in range(MAX_JOBS):
+        node.submit(f"job-{number}")
+    node.submit("job-late", project="speech")
+    assert "job-late" in await series(api, "job_step", "job_id")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import islice, zip_longest
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
@@ -14,7 +15,7 @@ from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job
 from distroml.reports import StepTiming
 
 MAX_JOBS = 256
-"""Active jobs with series of their own: those that have left the queue, then the oldest."""
+"""Active jobs with series of their own. Projects take turns: each with those that have left the queue, then its oldest."""
 MAX_RANKS = 1024
 """Ranks with series of their own, of all active jobs together."""
 JOB_LABELS = ("project", "job_id", "name")
@@ -26,7 +27,11 @@ _STEP_PARTS = ("step", "data", "compute", "communication", "idle")
 
 def shown_jobs(state: ClusterState) -> list[Job]:
     """The jobs that have series of their own."""
-    return sorted(state.active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS)[:MAX_JOBS]
+    by_project: defaultdict[str, list[Job]] = defaultdict(list)
+    for job in sorted(state.active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS):
+        by_project[job.project].append(job)
+    in_turns = (job for turn in zip_longest(*by_project.values()) for job in turn if job)
+    return list(islice(in_turns, MAX_JOBS))
 
 
 def job_labels(job: Job) -> tuple[str, str, str]:
