@@ -169,9 +169,19 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
     for line in submission.notes_on(job):
         note(line)
     if not stays:
+        await _warn_if_unschedulable(client, job)  # one that is followed shows its reason
         return 0
     show = follow_script if submission.document.get("script") else watch_job
     return await show(client, job, as_json=as_json)
+
+
+async def _warn_if_unschedulable(client: AsyncClient, job: Json) -> None:
+    spec = job.get("spec", {})
+    if job["status"] == "QUEUED" and (spec.get("node_selector") or spec.get("secrets")):
+        from distroml.cli.unschedulable import warning_for  # most jobs have no need of it
+
+        if warning := await warning_for(client, job):
+            note(warning)
 
 
 def _variables(given: Sequence[str]) -> Json:

@@ -159,3 +159,36 @@ def test_mistakes_are_told_before_anything_is_sent(
     result = cli("--url", node.url, "submit", *line.split())
     assert told in result.err
     assert (result.code, node.asked) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("spec", "said"),
+    [
+        ({"node_selector": "gpu=a100", "secrets": ["KEY"]}, ""),
+        ({"node_selector": "gpu=a10,node=a"}, "none matches 'gpu=a10'"),
+        ({"secrets": ["KYE"]}, "none has the secret KYE"),
+        (
+            {"node_selector": "node=b", "secrets": ["KEY"]},
+            "none has all of: 'node=b', the secret KEY",
+        ),
+    ],
+)
+def test_it_says_at_once_that_no_node_suits_a_job(
+    cli: Cli,
+    serve: Callable[[Answer], FakeNode],
+    monkeypatch: pytest.MonkeyPatch,
+    spec: dict[str, Any],
+    said: str,
+) -> None:
+    monkeypatch.setattr("distroml.cli.unschedulable.SECRET_WAIT_S", 0.0)
+    nodes = [
+        {"name": "a", "slots": 1, "labels": {"gpu": "a100"}, "secrets": {"p": ["key"]}},
+        {"name": "b", "slots": 1, "labels": {}, "secrets": {}},
+        {"name": "c", "slots": 0, "labels": {"gpu": "a10"}, "secrets": None},
+    ]
+    job = {"job_id": "j", "name": "n", "status": "QUEUED", "project": "p", "spec": spec}
+    node = serve(says(job | {"nodes": nodes}))
+    result = cli("--url", node.url, "submit", "--detach", "--no-code", "--", "true")
+    assert result.code == 0
+    assert said in result.err
+    assert ("No node suits" in result.err) == bool(said)

@@ -1,0 +1,49 @@
+"""Warns when a job is submitted whose selector or secrets no node has: it would wait for ever over a typo."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import msgspec
+
+from distroml.client import AsyncClient, Json
+from distroml.errors import DistroMLError
+from distroml.model.inventory import Inventory
+from distroml.node_labels import NAME_LABEL, selector_text, terms_of
+
+SECRET_WAIT_S: Final = 3.0
+"""An idle node looks for new secrets only when a job comes, and then has to report them."""
+POLL_S: Final = 0.25
+
+
+async def warning_for(client: AsyncClient, job: Json) -> str:
+    """Empty if a node suits the job, or if that cannot be told."""
+    deadline_s = time.monotonic() + (SECRET_WAIT_S if job["spec"].get("secrets") else 0.0)
+    try:
+        while why := _unmet(job, (await client.nodes())["nodes"]):
+            if time.monotonic() >= deadline_s:
+                return f"No node suits this job, so it waits: {why}. See 'distroml nodes', or 'distroml cancel {job['job_id']}'."
+            await asyncio.sleep(POLL_S)
+    except DistroMLError:
+        pass  # the job is submitted, and says itself what it waits for
+    return ""
+
+
+def _unmet(job: Json, nodes: list[Json]) -> str:
+    has = {one["name"]: msgspec.convert(one, Inventory) for one in nodes if one["slots"]}
+    selector = selector_text(job["spec"].get("node_selector") or "")
+    suited: dict[tuple[str, str], set[str]] = {}
+    for term in terms_of(selector) if selector else ():
+        suited["matches", f"'{term.text}'"] = {
+            name for name, one in has.items() if term.holds(one.labels | {NAME_LABEL: name})
+        }
+    for secret in job["spec"].get("secrets", ()):
+        suited["has", f"the secret {secret}"] = {
+            name for name, one in has.items() if not one.lacks_secret(job["project"], secret)
+        }
+    if not has or set(has).intersection(*suited.values()):
+        return ""
+    nowhere = [f"none {verb} {what}" for (verb, what), names in suited.items() if not names]
+    return "; ".join(nowhere) or f"none has all of: {', '.join(what for _, what in suited)}"
