@@ -43,6 +43,21 @@ class Hosts:
         if end is not None:
             self.do(c.FinishRun(job_id=job_id, generation=len(path), status=end, reason="over"))
 
+    def sweep(self, outcomes: str, script: str = "python train.py") -> dict[str, tuple[str, ...]]:
+        """Jobs without restarts, a node's letter for each: it fails at once on a small one, and runs on a capital one."""
+        for letter in outcomes:
+            self.count += 1
+            job_id, name = f"job-{self.count}", letter.lower()
+            fields = {"script": f"{script} --seed {self.count}", "max_restarts": 0}
+            self.do(submit(job_id, workers=1, project="p", **fields))
+            self.do(form(job_id, 1, members(name)))
+            self.do(c.MarkRunning(job_id=job_id, generation=1, total_steps=0))
+            if letter == name:
+                cause = Cause(kind=FailureKind.EXIT, rank=0, node=name)
+                end = {"status": JobStatus.FAILED, "reason": "over", "cause": cause}
+                self.do(c.FinishRun(job_id=job_id, generation=1, **end))
+        return self.aside()
+
     def jobs(self, path: str, projects: str = "ppp") -> dict[str, tuple[str, ...]]:
         for project in projects:
             self.job(path, project)
@@ -112,3 +127,26 @@ def test_no_project_loses_more_than_a_third_of_the_hosts() -> None:
 
 def test_nothing_is_set_aside_during_an_upgrade() -> None:
     assert Hosts(level=9).jobs("ab") == {}
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "aside"),
+    [
+        pytest.param("Baaaaa", {"a": ("p",)}, id="a bad host"),
+        pytest.param("ABaaaaa", {"a": ("p",)}, id="it has gone bad"),
+        pytest.param("Baaaa", {}, id="too few"),
+        pytest.param("aaaaaaaa", {}, id="none runs anywhere"),
+        pytest.param("Bbaaaaa", {}, id="some fail elsewhere too"),
+        pytest.param("BaaaAaaa", {}, id="one runs there too"),
+    ],
+)
+def test_jobs_without_restarts_count_if_the_same_program_runs_well_elsewhere(
+    outcomes: str, aside: object
+) -> None:
+    assert Hosts().sweep(outcomes) == aside
+
+
+def test_another_program_that_runs_well_says_nothing_about_a_sweep() -> None:
+    hosts = Hosts()
+    hosts.sweep("B", "python other.py")
+    assert hosts.sweep("aaaaaa") == {}

@@ -1,6 +1,7 @@
 """Sets hosts aside on which different jobs keep failing.
 
 A failure counts against a host only once its job has run well elsewhere, so jobs that fail everywhere count against none.
+A job without restarts cannot show that, so other jobs of its program stand in for it.
 And a program can fail wherever it likes, so what one project's jobs show closes a host to that project alone.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,6 +32,12 @@ ONE_IN: Final = 3
 """A project loses at most one in so many hosts, or one of two."""
 AT_ONCE_S: Final = 60.0
 """A job that failed so soon after its start has run well after ``ENDURANCE_S``. Any other has to complete."""
+IN_A_ROW: Final = 5
+"""So many jobs without restarts have to fail: a few bad settings of a sweep may well meet on one host."""
+OUTLIVES: Final = 5
+"""A job of their program runs well once it has run so many times as long as they did."""
+MAX_COMPARED: Final = 256
+"""The newest jobs of a project that are looked at for that."""
 _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 
@@ -68,7 +76,53 @@ def after_failure(change: Change, context: Context, job_id: str) -> Change:
         for node, one in host_faults(job.incidents)
         if node == name and one.decided_at - (job.started_at or 0.0) <= AT_ONCE_S
     ]
+    if state.jobs[job_id].spec.max_restarts == 0:
+        failed += _without_restarts(state, state.jobs[job_id], name, context.at)
     return _judged(change, context, name, failed) if failed else change
+
+
+def _without_restarts(state: ClusterState, last: Job, name: str, now: float) -> list[FailedJob]:
+    """The last jobs of a program on a host, if all of them failed at once and it runs well on a host where none did."""
+    own = [
+        job for job in state.jobs.values() if job.generation and job.spec.project == last.project
+    ]
+    own.sort(key=attrgetter("submit_index"))
+    alike = [job for job in own[-MAX_COMPARED:] if _program(job) == _program(last)]
+    here = [job for job in alike if name in _nodes_of(job)]
+    # One that began after this one may be about to fail too.
+    ended = [job for job in here if job.submit_index <= last.submit_index][-IN_A_ROW:]
+    if len(ended) < IN_A_ROW or any(_failed_on(job) != name for job in ended):
+        return []
+    longest_s = max(_ran_s(job, now) for job in ended)
+    suspects = {name, *map(_failed_on, alike)}
+    runs_well = any(
+        job.status is JobStatus.COMPLETED
+        or (job.status in _TRAINING and _ran_s(job, now) >= OUTLIVES * longest_s)
+        for job in alike
+        if suspects.isdisjoint(_nodes_of(job))
+    )
+    if longest_s > AT_ONCE_S or not runs_well:
+        return []
+    return [FailedJob(job.finished_at or now, job.job_id, job.project) for job in ended]
+
+
+def _program(job: Job) -> tuple[object, ...]:
+    """Equal for the jobs of a sweep."""
+    spec = job.spec
+    words = (spec.script or "").split()
+    at = next((at for at, word in enumerate(words) if word.endswith((".py", ".sh"))), None)
+    if at is None and "-m" in words:
+        at = words.index("-m") + 1
+    return spec.code, spec.entrypoint, spec.model, spec.resources, words[: (at or 0) + 1]
+
+
+def _failed_on(job: Job) -> str | None:
+    faults = host_faults(job.incidents[-1:]) if job.status is JobStatus.FAILED else []
+    return faults[0][0] if faults else None
+
+
+def _ran_s(job: Job, now: float) -> float:
+    return (job.finished_at or now) - (job.started_at or now)
 
 
 def _has_endured(job: Job, now: float) -> bool:
