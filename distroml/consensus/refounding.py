@@ -32,6 +32,7 @@ class StoredLog(msgspec.Struct, frozen=True):
     epoch: int
     voters: tuple[str, ...]
     """Empty on a learner whose log does not show them."""
+    membership: Membership
 
 
 def read_log(raft_directory: Path, *, cluster_id: str, name: str) -> StoredLog:
@@ -55,6 +56,7 @@ def read_log(raft_directory: Path, *, cluster_id: str, name: str) -> StoredLog:
         known_committed=max(covered, image.held.get(name, 0)),
         epoch=membership.epoch,
         voters=membership.names or founders,
+        membership=membership,
     )
 
 
