@@ -14,6 +14,8 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
 
@@ -42,6 +44,10 @@ SLOTS = ("model", "optimizer.exp_avg", "optimizer.exp_avg_sq")
 TRAIN_WIDTH, TRAIN_BATCH = 1024, 256
 STEPS_AT_REST = 30
 MAX_WAIT_S = 300.0
+CHECKS: dict[str, Any] = {}
+"""What a worker asks of a save. ``compare`` also runs versions that do not check whether the state is finite."""
+with suppress(ModuleNotFoundError):
+    CHECKS["is_finite"] = import_module("distroml.runtime.checkpoint.finite").is_finite
 
 
 class Mailbox:
@@ -175,7 +181,7 @@ class Rank:
         """Save; returns when training could go on, with what waits until all is durable."""
         if kind.startswith("ours"):
             checkpointer = self._checkpointer(kind, directory)
-            checkpointer.save(StateBlob(self._state, {}), step, DataCursor(0, step))
+            checkpointer.save(StateBlob(self._state, {}), step, DataCursor(0, step), **CHECKS)
             return self._mailbox.shard
         if kind == "torch" and self._rank:
             return lambda: None  # rank 0 saves what all have

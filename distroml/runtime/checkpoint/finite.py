@@ -21,6 +21,11 @@ def is_finite(tensor: TensorBytes) -> bool:
     if tensor.dtype not in _INFINITY or not tensor.data.nbytes:
         return True
     size_bytes, infinity = _INFINITY[tensor.dtype]
+    # A finite sum settles it in one pass. Unlike sum, einsum keeps up with the memory; numpy has no fast sum of 16 bits.
+    if size_bytes > 2 and np.isfinite(
+        np.einsum("i->", np.frombuffer(tensor.data, f"<f{size_bytes}"))
+    ):
+        return True
     sign = 1 << (8 * size_bytes - 1)
     # As signed integers the positive numbers are the largest, as unsigned ones the negative.
     positive = int(np.frombuffer(tensor.data, f"<i{size_bytes}").max())

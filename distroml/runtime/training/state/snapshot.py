@@ -11,6 +11,8 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError, StoreError
 from distroml.host import own_memory
+from distroml.host.capacity import capacity, meminfo
+from distroml.host.usage import memory_in_use
 from distroml.model import Checkpoint
 from distroml.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Base
@@ -50,6 +52,8 @@ MAX_TOLD = 5
 """Differing tensors that an error names."""
 BUFFER_SHARE = 1 / 6
 """Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
+SPARE_SHARE = 1 / 8
+"""Of the free memory: if the copies of all ranks need no more, a state that is not sharded stays off the disk, which is slower."""
 
 
 class Checkpointer:
@@ -125,15 +129,21 @@ class Checkpointer:
         me = self._identity
         assert me is not None
         to_store(blob)
-        in_memory, _ = self._split(_shard_of(me, blob, pieces).tensors)
+        in_memory, _ = self._split(me, _shard_of(me, blob, pieces).tensors, is_sharded=bool(pieces))
         self._writer.make_room(buffer_bytes(in_memory))
 
-    def _split(self, tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    def _split(
+        self, me: ShardIdentity, tensors: dict[str, Tensor], *, is_sharded: bool
+    ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Those that are copied into the buffer, and those that it has no room for."""
-        if buffer_bytes(tensors) <= IN_MEMORY_BYTES:
+        size_bytes = buffer_bytes(tensors)
+        if size_bytes <= IN_MEMORY_BYTES:
             return tensors, {}
         if self._room_bytes is None:
             self._room_bytes = max(IN_MEMORY_BYTES, int(BUFFER_SHARE * own_memory.private_bytes()))
+        may_grow = size_bytes > self._room_bytes and not is_sharded
+        if may_grow and size_bytes * me.world_size <= SPARE_SHARE * _free_bytes():
+            self._room_bytes = size_bytes
         return split_at(tensors, self._room_bytes)
 
     def save(
@@ -161,7 +171,7 @@ class Checkpointer:
         self._newest = self._begun_step = step
         self._told_late, self._save_request = False, save_request
         shard = _shard_of(me, blob, pieces)
-        in_memory, others = self._split(shard.tensors)
+        in_memory, others = self._split(me, shard.tensors, is_sharded=bool(pieces))
         on_disk = spilled(others)
         buffered = copy_into(self._writer.buffer(buffer_bytes(in_memory)), in_memory)
         by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
@@ -223,6 +233,12 @@ class Checkpointer:
 
     def _abandoned(self, identity: ShardIdentity, step: int, reason: str) -> None:
         self._link.send(ShardAbandoned(generation=identity.generation, step=step, reason=reason))
+
+
+def _free_bytes() -> int:
+    """Of the host, or below this process's limit if that leaves less; 0 where the system does not say."""
+    allowed = capacity()
+    return min(allowed.memory_bytes - memory_in_use(allowed), meminfo().get("MemAvailable", 0))
 
 
 def share_of(blob: StateBlob, rank: int, world_size: int) -> dict[str, Tensor]:

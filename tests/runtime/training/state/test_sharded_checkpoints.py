@@ -305,3 +305,23 @@ def test_what_the_buffer_has_no_room_for_is_saved_all_the_same(
     checkpoint = saved(store, owned, compression=compression)
     assert (sum(taken) <= own_bytes / 4) == (disk == "has room")
     assert_same(read_checkpoint(store, checkpoint)[1].tensors, WHOLE.tensors)
+
+
+@pytest.mark.parametrize("scarce", [None, "on the host", "below the limit"])
+def test_a_state_that_is_not_sharded_goes_to_the_disk_only_if_memory_is_scarce(
+    store: FileStore, monkeypatch: pytest.MonkeyPatch, scarce: str | None
+) -> None:
+    size_bytes, on_disk = sum(one.nbytes for one in WHOLE.tensors.values()), []
+    free = {"on the host": 2**40, "below the limit": 2**40, scarce: 4 * size_bytes}
+    monkeypatch.setattr(snapshot, "IN_MEMORY_BYTES", 0)
+    monkeypatch.setattr(snapshot.own_memory, "private_bytes", lambda: size_bytes)
+    monkeypatch.setattr(snapshot, "meminfo", lambda: {"MemAvailable": free["on the host"]})
+    monkeypatch.setattr(
+        snapshot, "memory_in_use", lambda allowed: allowed.memory_bytes - free["below the limit"]
+    )
+    monkeypatch.setattr(
+        snapshot, "spilled", lambda tensors: on_disk.extend(tensors) or spilled.spilled(tensors)
+    )
+    checkpoint = saved(store, [[], []], WHOLE)
+    assert bool(on_disk) == bool(scarce)
+    assert_same(read_checkpoint(store, checkpoint)[1].tensors, WHOLE.tensors)
