@@ -46,6 +46,7 @@ from distroml.runtime.training.state.derived_state import DerivedState
 from distroml.runtime.training.state.first_weights import first_weights_of
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 
 
@@ -226,7 +227,7 @@ class FrameworkAdapter:
         if not isinstance(outputs, Tensor) or outputs.shape[:-1] != targets.shape:
             return {}
         right = outputs.argmax(-1) == targets
-        right = right if arithmetic.is_first() else right[targets != -100]
+        right = right if arithmetic.is_first() else right[targets != IGNORED]
         return {"accuracy": right.double().mean()}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
@@ -237,7 +238,7 @@ class FrameworkAdapter:
 
         Modes, gradients and running statistics are restored afterwards.
         """
-        return evaluate(self, state, dist)
+        return evaluate(self, state, dist, has_own_measure=overrides(type(self), "measure"))
 
     @cached_property
     def holdout(self) -> Dataset | None:

@@ -15,11 +15,10 @@ from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.training.batches.datasets import BYTE_VALUES
 from distroml.runtime.training.batches.pairs import TOKENS, Pair, Pairing, is_tokens, value_of
 from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.weighting.shares import IGNORED
 from distroml.spec import JobSpec, option_value
 
 TEXT_FIELDS = ("text", "txt")
-NO_TARGET = -100
-"""What torch's cross-entropy leaves out."""
 _BORDER = b"\n"
 
 
@@ -113,7 +112,7 @@ class _Tokens:
                 "set dataset_options.vocabulary."
             )
         inputs = np.zeros(self.context, np.int64)
-        targets = np.full(self.context, NO_TARGET, np.int64)
+        targets = np.full(self.context, IGNORED, np.int64)
         inputs[: len(tokens) - 1], targets[: len(tokens) - 1] = tokens[:-1], tokens[1:]
         return inputs, targets
 

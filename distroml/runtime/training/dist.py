@@ -44,7 +44,7 @@ from distroml.runtime.training.step_notes import ShardNote, StepTotals
 from distroml.runtime.training.step_rules import GradientExchange, StepRules
 from distroml.runtime.training.step_start import StepStart
 from distroml.runtime.training.weighting.shares import OF_A_SUM, Share, by_samples, share_of
-from distroml.runtime.training.weighting.units import Weights, has_parts
+from distroml.runtime.training.weighting.units import Weights, has_parts, weight_of
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
@@ -402,8 +402,8 @@ class Dist(Exchanges):
         packed, call = self._notes.packed, max(0, step.calls - 1)
         if self._weights.lacks_unit(call):
             self._agree_on_unit(share)
-        as_samples = self._weights.unit(call).as_samples(share.counted)
-        weight = (as_samples if self._has_parts else self.samples) / self.batch_samples
+        unit = self._weights.unit(call) if self._has_parts else None
+        weight = weight_of(share, unit, self.batch_samples)
         if self._sync is None:
             if loss is not None and not (self.samples and share.is_void):
                 loss.backward()

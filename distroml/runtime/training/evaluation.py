@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from distroml.runtime.training.adapter import FrameworkAdapter
 
 
-def evaluate(adapter: FrameworkAdapter, state: TrainState, dist: Dist) -> dict[str, float]:
+def evaluate(
+    adapter: FrameworkAdapter, state: TrainState, dist: Dist, *, has_own_measure: bool
+) -> dict[str, float]:
     """Mean "eval_loss" and ``adapter.measure`` over ``adapter.build_holdout``; {} where there is none.
 
     Raises:
@@ -51,7 +53,7 @@ def evaluate(adapter: FrameworkAdapter, state: TrainState, dist: Dist) -> dict[s
             loss, counted = _loss_of(adapter, outputs, batch, len(indices))
             means = {"eval_loss": loss} | adapter.measure(outputs, batch)
             names = sorted(means)
-            weights = _weights(adapter, names, batch, len(indices)) | {"eval_loss": counted}
+            weights = _weights(names, batch, len(indices), has_own_measure) | {"eval_loss": counted}
             rows.append([one for name in names for one in (weights[name], float(means[name]))])
     return _combine(names, rows, chunks, per_rank, dist)
 
@@ -72,13 +74,10 @@ def _loss_of(
     return loss.detach(), share_of(loss, count, samples, batch).counted if is_known else samples
 
 
-def _weights(
-    adapter: FrameworkAdapter, names: list[str], batch: Any, samples: int
-) -> dict[str, float]:
+def _weights(names: list[str], batch: Any, samples: int, has_own_measure: bool) -> dict[str, float]:
     """The user's own metrics are means over samples, and the default accuracy is one over targets."""
     weights = dict.fromkeys(names, float(samples))
-    is_default = type(adapter).measure.__qualname__ == "FrameworkAdapter.measure"
-    if is_default and "accuracy" in weights and not arithmetic.is_first():
+    if "accuracy" in weights and not (has_own_measure or arithmetic.is_first()):
         weights["accuracy"] = float((batch[1] != IGNORED).sum())
     return weights
 

@@ -21,8 +21,6 @@ from distroml.runtime.training.changes.shared import Shared, shared_of
 from distroml.runtime.training.changes.source import is_torch
 from distroml.runtime.training.torch_compat import buffer_table
 
-_ADDING_UP = (Rule.SUM, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
-
 
 class RunningStatistics:
     """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
@@ -163,7 +161,7 @@ class RunningStatistics:
         held, at, self._parts = packed[holders], 0, []
         for one in self._shared:
             rows = held
-            if of_several_steps and one.rule in _ADDING_UP:
+            if of_several_steps and one.rule.accumulates:
                 rows = packed
             elif of_several_steps and one.rule is Rule.ONCE:
                 rows = held[:1]  # a shard that has sat a step out has not counted it

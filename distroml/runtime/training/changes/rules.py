@@ -39,6 +39,11 @@ class Rule(StrEnum):
         return self in (Rule.RUNNING, Rule.UNKNOWN, Rule.UNFIT, Rule.LOCAL)
 
     @property
+    def accumulates(self) -> bool:
+        """Whether the value keeps what earlier steps have put into it."""
+        return self in (Rule.SUM, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
+
+    @property
     def needs_start(self) -> bool:
         """Whether merging looks at what the parts began with."""
         return self in (Rule.SUM, Rule.TOTAL, Rule.ELEMENTS, Rule.UNFIT)

@@ -15,8 +15,6 @@ from distroml.runtime.training.decoupled.reports import in_shard_order
 from distroml.runtime.training.group.process_group import RankGroup
 from distroml.runtime.training.pieces.transfer import gather_values
 
-_WITHOUT_MEAN = (Rule.SUM, Rule.TOTAL, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
-
 
 def _lacks_rule(shared: Shared) -> bool:
     """Whether it is a buffer of integers or booleans, which has no mean to fall back on."""
@@ -33,7 +31,8 @@ class Counts:
         self._all = [
             one
             for one in found
-            if (one.rule in _WITHOUT_MEAN or _lacks_rule(one)) and not one.place.changes_late
+            if (one.rule.accumulates or one.rule is Rule.TOTAL or _lacks_rule(one))
+            and not one.place.changes_late
         ]
         self._starts = self._now()
         self._ends: dict[int, list[Tensor]] = {}

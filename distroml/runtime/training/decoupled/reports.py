@@ -27,15 +27,11 @@ class ShardReport(Struct, frozen=True, array_like=True):
     ends_epoch: bool
     stop: bool
     """Whether ``train_step`` asked for the end of the run."""
-    data_wait_s: float = 0.0
-    counted: float | None = None
-    """What its loss is the mean over; None: its samples."""
-    part: Share = Share(0, 0.0)
+    data_wait_s: float
+    counted: float
+    """What its loss is the mean over."""
+    part: Share
     """One of its parts."""
-
-    @property
-    def weight(self) -> float:
-        return self.samples if self.counted is None else self.counted
 
 
 class Requests(Struct, frozen=True, array_like=True):
@@ -72,7 +68,7 @@ def means_of(shards: Sequence[ShardReport]) -> dict[str, float]:
     weights: dict[str, float] = {}
     for shard in shards:
         for name, mean in shard.means.items() if shard.samples else ():
-            weight = shard.weight if name == "loss" else shard.samples
+            weight = shard.counted if name == "loss" else shard.samples
             sums[name] = sums.get(name, 0.0) + (mean * weight if weight else 0.0)
             weights[name] = weights.get(name, 0) + weight
     return {name: total / (weights[name] or 1) for name, total in sums.items()}

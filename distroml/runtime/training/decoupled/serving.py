@@ -137,9 +137,9 @@ def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
     """Weight this rank's gradients by what their shards counted; so far they are weighted by samples."""
     if not shares.add_up([one.part for one in shards], is_first_step=own.step == 1):
         raise shares.refusal()
-    samples, counted = sum(one.samples for one in shards), sum(one.weight for one in shards)
+    samples, counted = sum(one.samples for one in shards), sum(one.counted for one in shards)
     for shard, push in own.pushes.items():
-        due, given = shards[shard].weight * samples, shards[shard].samples * counted
+        due, given = shards[shard].counted * samples, shards[shard].samples * counted
         for gradient in push.gradients.values() if due != given else ():
             gradient.mul_(due / given)
 

@@ -83,7 +83,7 @@ def _run(
         while waiting:
             entered.enter_context(waiting.pop(0))
         outputs = forward(*args, **kwargs)
-        result.outputs = [one.clone() for one in _tensors(outputs)]
+        result.outputs = [one.clone() for one in _dense_leaves(outputs)]
         return outputs
 
     def on_loss(loss: Tensor, **metrics: Any) -> None:
@@ -148,7 +148,7 @@ class _Tracker(TorchDispatchMode):
     def _handed_to(self, stage: int | None, value: Any) -> Any:
         copy = tree_map_only(Tensor, torch.clone, value) if stage == 0 else cloned(value)
         self._stage = stage
-        self._mark(_tensors(copy) if stage == 0 else list(flatten(copy)[1].values()))
+        self._mark(_dense_leaves(copy) if stage == 0 else list(flatten(copy)[1].values()))
         return copy
 
     def _mark(self, tensors: list[Tensor]) -> None:
@@ -160,13 +160,13 @@ class _Tracker(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.overloadpacket.__name__
         reads_values = not (name.startswith("new_") or name.endswith("_like"))
-        read = [one.untyped_storage() for one in _tensors((args, kwargs)) if reads_values]
+        read = [one.untyped_storage() for one in _dense_leaves((args, kwargs)) if reads_values]
         for storage in read:
             if self._made_in.get(storage, self._stage) != self._stage:
                 raise _Unfit(self._went_around(storage))
         result = func(*args, **kwargs or {})
         if any(one in self._made_in or one in self._weights for one in read):
-            self._mark(made := _tensors(result))
+            self._mark(made := _dense_leaves(result))
             for one in filter(torch.is_floating_point, made):
                 self.epsilon = max(self.epsilon, torch.finfo(one.dtype).eps)
         return result
@@ -176,7 +176,7 @@ class _Tracker(TorchDispatchMode):
             "'" + f"{path}.{name}".lstrip(".") + "'"
             for path, module in self._model.named_modules()
             for name, value in {**buffer_table(module), **vars(module)}.items()
-            if any(one.untyped_storage() is storage for one in _tensors(value))
+            if any(one.untyped_storage() is storage for one in _dense_leaves(value))
         )
         user = "train_step or the loss" if self._stage is None else "A later stage of the pipeline"
         return (
@@ -185,6 +185,7 @@ class _Tracker(TorchDispatchMode):
         )
 
 
-def _tensors(value: Any) -> list[Tensor]:
+def _dense_leaves(value: Any) -> list[Tensor]:
+    """Also those in containers that libraries have registered with torch."""
     leaves = tree_leaves(value)
     return [one for one in leaves if isinstance(one, Tensor) and one.layout == torch.strided]

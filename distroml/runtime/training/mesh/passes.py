@@ -38,7 +38,7 @@ from distroml.runtime.training.step import parts_in, seed_part
 from distroml.runtime.training.step_checks import check_loss
 from distroml.runtime.training.step_start import StepStart
 from distroml.runtime.training.weighting.shares import Share, declared_by, share_of
-from distroml.runtime.training.weighting.units import Unit, first_unit, has_parts
+from distroml.runtime.training.weighting.units import Unit, first_unit, has_parts, weight_of
 
 
 @dataclass
@@ -296,8 +296,8 @@ class Passes:
             report.metrics |= as_metrics({"count": count}, "dist.backward")
         if self._state.loss_scale is not None:
             loss = loss.float() * self._state.loss_scale.scale
-        weight = one.samples if self._unit is None else self._unit.as_samples(share.counted)
-        one.outputs = [] if share.is_void else [loss * (weight / self._batch_samples)]
+        weight = weight_of(share, self._unit, self._batch_samples)
+        one.outputs = [] if share.is_void else [loss * weight]
         raise calls.StageDone
 
     # --- backward ----------------------------------------------------------------------------------------------

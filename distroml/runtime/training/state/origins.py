@@ -98,7 +98,7 @@ class Origins(TorchFunctionMode):
         kwargs = kwargs or {}
         if torch.compiler.is_compiling() or not _uses_values(func):
             return func(*args, **kwargs)
-        name, inputs = getattr(func, "__name__", ""), _tensors(*args, *kwargs.values())
+        name, inputs = getattr(func, "__name__", ""), _followed(*args, *kwargs.values())
         if self.before_use is not None:
             self.before_use(name, inputs)
         result = func(*args, **kwargs)
@@ -111,13 +111,13 @@ class Origins(TorchFunctionMode):
             self.as_numbers.add(self.of(inputs[0]))
         elif name == "__setitem__" or (name.endswith("_") and not name.endswith("__")):
             given = [*args, *kwargs.values()]
-            for target in _tensors(given[0]):
+            for target in _followed(given[0]):
                 self._now[target.untyped_storage()] = self._written(name, target, given[1:])
         else:
-            outs = {id(one) for one in _tensors(kwargs.get("out"))}
+            outs = {id(one) for one in _followed(kwargs.get("out"))}
             read = [one for one in inputs if id(one) not in outs]
             viewed = {one.untyped_storage() for one in read}
-            for made in _tensors(result):
+            for made in _followed(result):
                 if made.untyped_storage() not in viewed:
                     self._now[made.untyped_storage()] = self._made(name, read)
 
@@ -129,7 +129,7 @@ class Origins(TorchFunctionMode):
         return origin
 
     def _written(self, name: str, target: Tensor, others: list[Any]) -> Origin:
-        read = _tensors(*others)
+        read = _followed(*others)
         is_whole = target.nbytes == target.untyped_storage().nbytes()
         if not is_whole or (name != "copy_" and name not in _CONSTANTS | _DRAWS):
             origin = self._new(target, *read)
@@ -200,7 +200,7 @@ def _uses_values(func: Any) -> bool:
     return not is_new and name not in _WITHOUT_VALUES and uses_values(func)
 
 
-def _tensors(*values: Any) -> list[Tensor]:
+def _followed(*values: Any) -> list[Tensor]:
     """Those among the arguments or results of one of torch's functions."""
     flat = (one for value in values for one in _items(value))
     return [one for one in flat if is_followed(one)]

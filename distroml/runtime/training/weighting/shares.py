@@ -55,6 +55,8 @@ class Share(NamedTuple):
 def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
     """The share of a part with this loss.
 
+    A batch that is not cut needs it too: it may have no targets, and a worker that steps by itself is weighted later.
+
     Args:
         count: what the user's code declared, if anything; or the share, from the stage of a pipeline that had the loss.
 

@@ -48,6 +48,11 @@ class Unit(NamedTuple):
         return self if fits else Unit(samples, counted)
 
 
+def weight_of(share: Share, unit: Unit | None, batch_samples: int) -> float:
+    """What a part's loss is multiplied by. Without a unit, parts are weighted by their samples."""
+    return (share.samples if unit is None else unit.as_samples(share.counted)) / batch_samples
+
+
 def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:
     """Whether batches are cut. If not, there is nothing to weight, and rounding stays that of a plain loop."""
     return shards.count > 1 or spec.hyperparameters.accumulate > 1

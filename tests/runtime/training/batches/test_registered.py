@@ -22,11 +22,12 @@ from distroml.runtime.training import builtin
 from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.registered import Registered, RegisteredBatches
-from distroml.runtime.training.builtin_registered import NO_TARGET, read_by_built_in
+from distroml.runtime.training.builtin_registered import read_by_built_in
 from distroml.runtime.training.decoupled.solo import Alone
 from distroml.runtime.training.group.logical_shards import LogicalShards
 from distroml.runtime.training.job_data import shaped_for
 from distroml.runtime.training.run import Run
+from distroml.runtime.training.weighting.shares import IGNORED
 from distroml.runtime.worker.sources import resume
 from distroml.spec import convert_spec
 from tests.runtime.datasets.indexed import index_of
@@ -195,7 +196,7 @@ def test_a_built_in_model_takes_its_shape_from_the_dataset(
 
 def test_of_a_short_text_the_padding_is_not_predicted(tmp_path: Path) -> None:
     _, targets = for_model(opened(tmp_path, "text"), "transformer")[0].batch(FIRST)
-    assert bytes(targets[1][targets[1] != NO_TARGET].tolist()) == b"sample 1 says more\n"
+    assert bytes(targets[1][targets[1] != IGNORED].tolist()) == b"sample 1 says more\n"
 
 
 @pytest.mark.parametrize(
