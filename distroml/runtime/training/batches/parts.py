@@ -5,6 +5,7 @@ Samples are shared out before they are collated, since only ``collate`` knows wh
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -19,7 +20,6 @@ from distroml.runtime.control.console import say
 from distroml.runtime.data.order import rank_slice
 from distroml.runtime.training import arithmetic
 
-Slice = Callable[[Any, int, int], Any]
 _say_once = cache(say)
 
 
@@ -55,7 +55,7 @@ class Cutting:
 
 
 def parts_of(
-    batch: Any, samples: int, cutting: Cutting, own: Slice = lambda *_: None
+    batch: Any, samples: int, cutting: Cutting, own: Any = lambda *_: None
 ) -> Sequence[tuple[Any, int]]:
     """The parts of a batch, each with the number of its samples. One that was made whole is cut now.
 
@@ -71,7 +71,7 @@ def parts_of(
     spans = cutting.spans(samples)
     if len(spans) == 1:
         return [(batch, samples)]
-    if (first := own(batch, *spans[0])) is not None:
+    if is_slice_hook(own) and (first := own(batch, *spans[0])) is not None:
         cut = [first, *(own(batch, *span) for span in spans[1:])]
     else:
         cut = [_rows(batch, samples, *span) for span in spans]
@@ -85,6 +85,25 @@ def parts_of(
             )
             return [(batch, samples)]
     return [(part, end - begin) for part, (begin, end) in zip(cut, spans, strict=True)]
+
+
+def is_slice_hook(own: Any) -> bool:
+    """Whether an adapter's ``slice_batch`` takes (batch, begin, end). One that is older than the hook may use the name otherwise."""
+    try:
+        bound = inspect.signature(own).bind("batch", "begin", "end")
+    except (TypeError, ValueError):
+        is_hook = False
+    else:
+        last = bound.signature.parameters[list(bound.arguments)[-1]]
+        is_hook = last.default is last.empty or last.name in (
+            "end",
+            "stop",
+        )  # not (batch, n, dim=0)
+    if not is_hook:
+        _say_once(
+            "The adapter's slice_batch does not take (batch, begin, end), so accumulate does not use it."
+        )
+    return is_hook
 
 
 def check_rows(batch: Any, samples: int, before: Any) -> None:

@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.adapter import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
 from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in_parts
 from distroml.runtime.training.batches.parts import Cutting, check_rows, parts_of
@@ -126,3 +127,22 @@ def test_a_whole_batch_with_rows_that_may_be_packed_is_not_cut(request):
 def test_the_adapter_may_cut_them_itself():
     parts = parts_of("abcde", 5, Cutting(2), lambda batch, begin, end: batch[begin:end])
     assert parts == [("abc", 3), ("de", 2)]
+
+
+@pytest.mark.parametrize(
+    ("slice_batch", "is_hook"),
+    [
+        (lambda self, batch, n: batch[:n], False),
+        (lambda self, batch, n, dim=0: batch.narrow(dim, 0, n), False),
+        (staticmethod(lambda batch, n: batch[:n]), False),
+        (8, False),
+        (lambda self, batch, start, stop: -batch[start:stop], True),
+        (lambda self, batch, begin=0, end=None: -batch[begin:end], True),
+        (lambda self, batch, *span: -batch[slice(*span)], True),
+    ],
+)
+def test_an_older_adapter_may_have_another_slice_batch(slice_batch, is_hook):
+    adapter = type("Own", (FrameworkAdapter,), {"slice_batch": slice_batch})()
+    parts = parts_of(ROWS, 5, Cutting(2), adapter.slice_batch)
+    assert [len(part) for part, _ in parts] == [3, 2]
+    assert torch.cat([part for part, _ in parts]).equal(-ROWS if is_hook else ROWS)
