@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,7 +17,7 @@ from distroml.runtime.training.group.rendezvous import CollectiveBroken
 from distroml.runtime.training.pieces import vote
 from distroml.runtime.training.sharded.pieces import Pieces
 from distroml.runtime.training.state.hollow import is_hollow
-from distroml.runtime.training.strategies import sharded
+from distroml.runtime.training.strategies import parameter_server, sharded
 from distroml.runtime.worker import piece_settlement
 
 DOUBTED_STEP = 3
@@ -56,8 +57,10 @@ class Doubting(BuiltinAdapter):
     """In one step rank 0 is cut off while it waits for votes, and rank 1 before it votes. No copy fits into memory."""
 
     def set_up(self, dist: Any) -> None:
+        votes = count()  # not dist.step, which a parameter server's vote lags behind
+
         def all_will_update(group: Any) -> bool:
-            if (group.generation, dist.step) != (1, DOUBTED_STEP):
+            if (group.generation, next(votes)) != (1, DOUBTED_STEP):
                 return vote.all_will_update(group)
             group.barrier()
             if group.rank == 1:
@@ -65,7 +68,8 @@ class Doubting(BuiltinAdapter):
             return vote.all_will_update(group)
 
         mock.patch.object(vote, "IN_MEMORY_BYTES", 0).start()
-        mock.patch.object(sharded, "all_will_update", all_will_update).start()
+        for strategy in (sharded, parameter_server):
+            mock.patch.object(strategy, "all_will_update", all_will_update).start()
         print(f"has {_spill_files()} files", flush=True)
 
     def evaluate(self, state: Any, dist: Any) -> dict[str, float]:

@@ -50,7 +50,7 @@ def test_a_survivor_has_no_more_tensors_than_before(agent: AgentStub, strategy: 
     assert live[20] - live[10] < weights_bytes / 10
 
 
-@pytest.mark.parametrize("strategy", ["zero", "fsdp", "pipeline"])
+@pytest.mark.parametrize("strategy", ["zero", "fsdp", "pipeline", "parameter_server"])
 def test_a_rank_in_doubt_goes_back_to_a_copy_on_disk(agent: AgentStub, strategy: str) -> None:
     """With one copy, since otherwise the other rank could send it the older version."""
     spec, run = job_of("Doubting", strategy, distributed={"copies": 1}), agent.new_run()

@@ -12,7 +12,7 @@ needs, and waits until the others have said so:
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from distroml.runtime.training.group.process_group import RankGroup
@@ -45,6 +45,15 @@ class OnDisk(StateBlob):
 def put_aside(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
     """Copies for a rank in doubt. Most are never used, and in memory they would nearly double what the rank needs."""
     return {piece: _aside(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()}
+
+
+def take_in_memory(
+    take: Callable[[Mapping[int, StateBlob]], None], pieces: Mapping[int, StateBlob]
+) -> None:
+    """Let ``take`` hold the pieces. Those on disk are read only when it has let go of the newer version, which makes room."""
+    take(pieces)
+    if on_disk := {at: one for at, one in pieces.items() if isinstance(one, OnDisk)}:
+        take({**pieces, **{at: copy_of(one) for at, one in on_disk.items()}})
 
 
 def _aside(blob: StateBlob, room_bytes: int) -> StateBlob:

@@ -18,7 +18,12 @@ from distroml.runtime.training.decoupled.server_loop import ServerTraining
 from distroml.runtime.training.decoupled.servers import Servers
 from distroml.runtime.training.decoupled.strategy import DecoupledStrategy
 from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.pieces.vote import all_will_update, copy_of
+from distroml.runtime.training.pieces.vote import (
+    all_will_update,
+    copy_of,
+    put_aside,
+    take_in_memory,
+)
 from distroml.runtime.training.sharded.pieces import saved_names
 from distroml.runtime.training.state.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
@@ -93,7 +98,7 @@ class ParameterServer(DecoupledStrategy):
         with self.push_rules.set_aside(), self.servers.pieces.set_aside():
             for one in self.servers.twin_optimizers.values():
                 one.load()
-        self.servers.pieces.take(pieces)
+        take_in_memory(self.servers.pieces.take, pieces)
 
     def before_saving(self, state: TrainState) -> None:
         if self.servers.twin_optimizers:
@@ -132,7 +137,7 @@ class ParameterServer(DecoupledStrategy):
     def vote_after(self, steps: int) -> None:
         """``vote``, for the thread that serves: the state's own step is further on."""
         if not all_will_update(self.seat.group):
-            self.kept[steps] = {at: copy_of(one) for at, one in self.servers.pieces.give().items()}
+            self.kept[steps] = put_aside(self.servers.pieces.give())
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
         self.pulled.statistics = None

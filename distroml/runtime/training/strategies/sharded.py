@@ -21,7 +21,11 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.changes.places import places_of
 from distroml.runtime.training.dist import Dist
 from distroml.runtime.training.optimizer_watch import parameters_of
-from distroml.runtime.training.pieces.vote import OnDisk, all_will_update, copy_of, put_aside
+from distroml.runtime.training.pieces.vote import (
+    all_will_update,
+    put_aside,
+    take_in_memory,
+)
 from distroml.runtime.training.run import Run
 from distroml.runtime.training.sharded.cutting import Cut
 from distroml.runtime.training.sharded.guards import ShardedGradient, WeightGuard
@@ -187,10 +191,7 @@ class ShardedStrategy(Strategy, ABC):
         return self._pieces_of(state).give()
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
-        self._pieces_of(state).take(pieces)
-        on_disk = {piece: one for piece, one in pieces.items() if isinstance(one, OnDisk)}
-        if on_disk:  # only now that the newer version has made room for them
-            self.pieces.take({**pieces, **{at: copy_of(one) for at, one in on_disk.items()}})
+        take_in_memory(self._pieces_of(state).take, pieces)
 
     def before_saving(self, state: TrainState) -> None:
         self._pieces_of(state).share_plain_slots(self.seat.group)
