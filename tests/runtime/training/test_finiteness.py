@@ -29,7 +29,7 @@ def stored(name: str, tensor: torch.Tensor) -> TensorBytes:
 def test_bytes_are_finite_where_torch_says_so(dtype: torch.dtype) -> None:
     largest = torch.finfo(dtype).max
     for value in (NAN, -NAN, INF, -INF, largest, -largest, 0.0, -0.0):
-        for beside in ([], [1.0], [-1.0], [1.0, -1.0]):
+        for beside in ([], [1.0], [-1.0], [1.0, -1.0], [largest] * 99):
             tensor = torch.tensor([*beside, value], dtype=dtype)
             assert is_finite(stored("", tensor)) == bool(tensor.isfinite().all()), tensor
     assert is_finite(stored("", torch.empty(0, dtype=dtype)))
