@@ -1,4 +1,4 @@
-"""What speaks against a host: jobs that failed there and then ran elsewhere."""
+"""What speaks against a host: jobs that failed there and not elsewhere."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _KILLS: Final = ("SIGKILL", "SIGTERM")
 
 
 class FailedJob(Struct, frozen=True, gc=False, array_like=True):
-    """A job that failed on a node, and has run well without it since."""
+    """A job that failed on a node, and has run well without it since; or another of its program has."""
 
     at: float
     job_id: str

@@ -12,6 +12,8 @@ from tests.builders import Log, drain, fail, form, members, node, submit
 
 
 class Hosts:
+    tick_s = 1.0
+
     def __init__(self, names: str = "abc", level: int = 10) -> None:
         self.log, self.at, self.count = Log(level=level), 1e6, 0
         for name in names:
@@ -20,7 +22,7 @@ class Hosts:
             self.do(CreateProject(project=Project(name=name)))
 
     def do(self, command: c.AnyCommand) -> None:
-        self.at += 1
+        self.at += self.tick_s
         self.log.ok(command, at=self.at)
 
     def job(
@@ -150,3 +152,9 @@ def test_another_program_that_runs_well_says_nothing_about_a_sweep() -> None:
     hosts = Hosts()
     hosts.sweep("B", "python other.py")
     assert hosts.sweep("aaaaaa") == {}
+
+
+def test_a_job_that_has_only_just_begun_does_not_run_well_yet() -> None:
+    hosts = Hosts()
+    hosts.tick_s = 0.1
+    assert hosts.sweep("Baaaaa") == {}

@@ -132,7 +132,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and ran elsewhere.
+          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and not elsewhere.
           description: >-
             `distroml nodes` says which. Mend the host, then run `distroml drain {{ $labels.node }} --undo`.
 

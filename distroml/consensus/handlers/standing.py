@@ -35,7 +35,8 @@ AT_ONCE_S: Final = 60.0
 IN_A_ROW: Final = 5
 """So many jobs without restarts have to fail: a few bad settings of a sweep may well meet on one host."""
 OUTLIVES: Final = 5
-"""A job of their program runs well once it has run so many times as long as they did."""
+"""A job of their program runs well once it has run so many times as long as they did, and ``SETTLED_S``."""
+SETTLED_S: Final = 10.0
 MAX_COMPARED: Final = 256
 """The newest jobs of a project that are looked at for that."""
 _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
@@ -97,7 +98,7 @@ def _without_restarts(state: ClusterState, last: Job, name: str, now: float) -> 
     suspects = {name, *map(_failed_on, alike)}
     runs_well = any(
         job.status is JobStatus.COMPLETED
-        or (job.status in _TRAINING and _ran_s(job, now) >= OUTLIVES * longest_s)
+        or (job.status in _TRAINING and _ran_s(job, now) >= max(SETTLED_S, OUTLIVES * longest_s))
         for job in alike
         if suspects.isdisjoint(_nodes_of(job))
     )
@@ -156,7 +157,7 @@ def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJo
     change = _with_standing(change, name, standing)
     if standing.aside_for == before.aside_for:
         return change
-    reason = "set aside, since different jobs failed there and ran on other nodes"
+    reason = "set aside, since different jobs failed there and not on other nodes"
     event = new_event(context, "node", node=name, status=node.status.value, reason=reason)
     return replace(change, events=(*change.events, event))
 

@@ -165,7 +165,7 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 name,
-                f"it is set aside for {whose}, since different jobs failed there and ran elsewhere",
+                f"it is set aside for {whose}, since different jobs failed there and not elsewhere",
                 f"'distroml nodes' names them. Mend the host, then {undo}.",
             )
     for name, seen in facts.heard.items():

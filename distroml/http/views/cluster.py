@@ -263,7 +263,7 @@ def _set_aside(node: Node, caller: Caller) -> SetAsideView | None:
     whom = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
     which = f" ({named(jobs)})" if jobs else ""
     reason = (
-        f"set aside{whom}: different jobs failed here and then ran on other nodes{which}. "
+        f"set aside{whom}: different jobs failed here and not on other nodes{which}. "
         f"'distroml drain {node.name} --undo' takes it back"
     )
     return SetAsideView(reason=reason, projects=projects, jobs=jobs)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from distroml.consensus.audit import REMOVED
 from distroml.consensus.state import ClusterState
 from distroml.projects import DEFAULT_PROJECT
 
@@ -39,6 +40,8 @@ def destination(
     to_give = f"give it to another with --from-project '{owner}' --project NAME"
     if others:
         return Destination(problem=f"its manifests name several projects; {to_give}")
+    if owner == REMOVED:
+        return Destination(problem=f"its project was removed; {to_give}")
     if project not in (None, owner):
         return Destination(
             problem=f"it belongs to project '{owner}'; import it without --project, or {to_give}"

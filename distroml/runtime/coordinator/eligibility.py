@@ -75,10 +75,11 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
         needs = needs._replace(gpu=True)
     by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for name, view in views.items():
-        for cause in _mismatch(needs.selector, view) or _missing(needs, view.inventory):
+        causes = _mismatch(needs.selector, view) or list(_missing(needs, view.inventory))
+        if not causes and name not in own and view.node.standing.is_aside_for(needs.project):
+            causes = ["set aside: {} ('distroml nodes' says why)"]
+        for cause in causes:
             by_cause[cause].append(name)
-        if name not in own and view.node.standing.is_aside_for(needs.project):
-            by_cause["set aside: {} ('distroml nodes' says why)"].append(name)
     nodes = frozenset(name for names in by_cause.values() for name in names)
     if not nodes:
         return Barred()

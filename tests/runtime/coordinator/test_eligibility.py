@@ -129,3 +129,11 @@ def test_datasets_need_the_packages_of_their_store_and_format() -> None:
     spec = dataset_tasks.spec_of(dataset_tasks.preparing(source, "new", how, None), hosts=1)
     needs = needs_of(replace(job, spec=spec, datasets=()))
     assert needs.packages == {"gcsfs", "pyarrow", "tokenizers"}
+
+
+def test_a_node_that_does_not_suit_a_job_is_not_also_named_as_set_aside() -> None:
+    scene = Kinds(a=BARE)
+    nodes = scene.log.state.nodes
+    nodes["a"] = replace(nodes["a"], standing=Standing(aside_for=("*",)))
+    scene.submitted(**A100).step()
+    assert why_waiting(scene).endswith("does not match a (no label gpu)")
