@@ -11,7 +11,7 @@ from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter import overrides
 from distroml.runtime.training.batches.indexed import BatchSource, IndexedBatches
 from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in_parts
-from distroml.runtime.training.batches.parts import Cutting
+from distroml.runtime.training.batches.parts import Cutting, is_slice_hook
 from distroml.runtime.training.batches.registered import (
     NAMES_VALUE,
     ORDER_VALUE,
@@ -32,7 +32,9 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
     """
     spec, knobs = prepared.plan.spec, prepared.plan.spec.hyperparameters
     if prepared.dataset is None and prepared.stream is None:
-        slices_itself = overrides(type(prepared.adapter), "slice_batch")
+        slices_itself = overrides(type(prepared.adapter), "slice_batch") and is_slice_hook(
+            prepared.adapter.slice_batch
+        )
         return LoadedBatches(
             lambda shard: _build_loader(prepared, shard, dist.shards.count),
             spec.seed,
