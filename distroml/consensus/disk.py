@@ -6,8 +6,10 @@ single call fail with ENOSPC or EIO. All calls block; they run in the node's syn
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -18,6 +20,8 @@ from distroml.host.reserve import Reserve
 
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
+STAMP_PAUSE_S = 0.05
+"""Least time between two stamps, so that a busy log does not pay for one with each write."""
 
 
 class Disk(Protocol):
@@ -25,6 +29,7 @@ class Disk(Protocol):
     def names(self, directory: Path) -> list[str]: ...
     def read(self, path: Path) -> bytes: ...
     def fingerprint(self, path: Path) -> str: ...
+    def stamp(self, path: Path) -> None: ...
     def open_append(self, path: Path) -> int: ...
     def write(self, descriptor: int, content: bytes) -> None: ...
     def sync(self, descriptor: int) -> None: ...
@@ -39,6 +44,8 @@ class Disk(Protocol):
 class RealDisk:
     """The operating system's files."""
 
+    _next_stamp_s = float("-inf")
+
     def make_directory(self, path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -51,6 +58,17 @@ class RealDisk:
     def fingerprint(self, path: Path) -> str:
         """Stays when the file is written or renamed; a copy has another one."""
         return fingerprint(path)
+
+    def stamp(self, path: Path) -> None:
+        """Make `path` a new file, whose one line is its own fingerprint. Not durable, and skipped on a full disk."""
+        if time.monotonic() < self._next_stamp_s:
+            return
+        self._next_stamp_s = time.monotonic() + STAMP_PAUSE_S
+        temporary = path.with_name(path.name + ".tmp")
+        with contextlib.suppress(OSError):
+            with temporary.open("w") as file:
+                file.write(f"{fingerprint(temporary)}\n")
+            os.replace(temporary, path)
 
     def open_append(self, path: Path) -> int:
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

@@ -3,7 +3,7 @@
 It has forgotten votes and acknowledgements like an empty one, and counts for nothing until it is proven (`proofs`). There are
 two ways to notice it:
 
-- A copy of the log is another file than the one that was written (`storage`).
+- A copy of the log is another file than the one that was written, or brings an earlier stamp with it (`storage`).
 - The voters remember how much of the committed log each of them has **held**. A committed entry is never taken back, so a
   voter that is told of more than it has was rolled back. The leader sends the table a few times a second while the log grows,
   and each voter tells the other its row in elections.

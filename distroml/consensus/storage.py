@@ -37,6 +37,9 @@ COPIED: Final = "copied"
 """A file of this name says that the directory is a copy or was rolled back, where that cannot be seen."""
 QUARANTINED: Final = "quarantined"
 """A file of this name says why no node may start with this log."""
+STAMP: Final = "stamp"
+"""This file is made anew as the log grows, and names itself. A copy that is written into the existing files leaves the log
+the same file as before, but puts the name of an earlier stamp into this one."""
 _NEXT: Final = "next-"
 
 
@@ -64,6 +67,7 @@ class Storage:
         match op:
             case AppendRecords():
                 self._wal.append(op.records)
+                self._disk.stamp(self._directory / STAMP)
             case StoreSnapshot():
                 self._store_snapshot(op.snapshot)
             case RewriteLog():
@@ -121,6 +125,7 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
         _finish_replacing(directory, disk)
         wal = Wal(directory, identity, disk)
         recovered = _recover(directory, wal, disk)
+        disk.stamp(directory / STAMP)
     except BaseException:
         disk.close(lock)
         raise
@@ -178,7 +183,7 @@ def _finish_replacing(directory: Path, disk: Disk) -> None:
 
 def _move_log(source: Path, target: Path, disk: Disk) -> None:
     for name in disk.names(source):
-        if name.startswith(("log-", "snapshot-", COPIED, QUARANTINED)):
+        if name.startswith(("log-", "snapshot-", COPIED, QUARANTINED, STAMP)):
             disk.make_directory(target)
             disk.replace(source / name, target / name)
             disk.sync_directory(target)
@@ -233,7 +238,8 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     if not _has_membership(image, snapshot):
         recorded = wal.found_voters or _voters_then(image, snapshot)
         refuse_other_voters(recorded, wal.identity, str(directory))
-    if wal.found_copy or COPIED in names:
+    signs = _signs_of_a_copy(directory, names, disk)
+    if wal.found_copy or signs:
         notes.append("it is a copy, so it counts for nothing until it has caught up")
         # Also an unproven one needs another nonce: the log may have proven the original since.
         image.nonce = NEW_COPY if image.proven or is_copy(image.nonce) else 0
@@ -242,9 +248,19 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     if joined is not image:
         notes.append(f"the log starts anew at snapshot {joined.anchor_index}")
     wal.rewrite(joined)
-    if COPIED in names:
-        disk.remove(directory / COPIED)
+    for name in signs:
+        disk.remove(directory / name)
     return Recovered(joined, snapshot, notes)
+
+
+def _signs_of_a_copy(directory: Path, names: list[str], disk: Disk) -> list[str]:
+    """The files beside the log that show it to be a copy."""
+    signs = [COPIED] if COPIED in names else []
+    line = disk.read(directory / STAMP) if STAMP in names else b""
+    is_whole = line.endswith(b"\n") and b"\0" not in line  # it is never synced
+    if is_whole and line[:-1] != disk.fingerprint(directory / STAMP).encode():
+        signs.append(STAMP)
+    return signs
 
 
 def _has_membership(image: LogImage, snapshot: Snapshot | None) -> bool:

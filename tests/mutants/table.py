@@ -1098,8 +1098,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "rollback",
         "a restored copy votes as if it had forgotten nothing",
         "consensus.storage:_recover",
-        "wal.found_copy or ",
-        "",
+        "wal.found_copy or signs",
+        "COPIED in signs",
         _ROLLBACKS + "test_a_restored_copy_elects_nobody_and_catches_up",
     ),
     Mutant(

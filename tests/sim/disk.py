@@ -159,6 +159,10 @@ class SimDisk:
     def fingerprint(self, path: Path) -> str:
         return str(self._names[path].inode)
 
+    def stamp(self, path: Path) -> None:
+        file = self._names[path] = self._new_file()
+        file.content += b"%d\n" % file.inode
+
     def open_append(self, path: Path) -> int:
         self._before("open_append")
         if path not in self._names:
