@@ -1,7 +1,7 @@
 """Founds a cluster anew from a state of itself, in the raft directory of a node that does not run.
 
 The new log begins behind a snapshot in which that node is the only voter. It is of a later **epoch**: links refuse nodes of
-another one, and a node that meets a later one stops for good.
+another one, and a node that meets a later one stops for good (`reconfiguration.hear`).
 """
 
 from __future__ import annotations

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
+
+import pytest
 
 from distroml.consensus.membership import Membership, Voter, change_refusal, membership_entry
 from distroml.consensus.messages import (
@@ -15,6 +18,7 @@ from distroml.consensus.messages import (
     VoteGranted,
     VoteReply,
 )
+from distroml.consensus.raft_types import Diverged
 from tests.consensus.live import LiveCluster, free_addresses
 from tests.consensus.lone import FIVE, NONCE, Lone, image, sent_in
 
@@ -131,3 +135,17 @@ async def test_a_removed_voter_comes_back_empty_at_another_address(tmp_path: Pat
     assert await moved.node.transfer_leadership("c", 10) == "c"
     await cluster.commit(b"second")
     await cluster.close()
+
+
+@pytest.mark.parametrize(
+    ("peer", "revived", "stops"), [("b", False, True), ("x", True, True), ("x", False, False)]
+)
+def test_a_stranger_with_the_log_of_a_restored_backup_stops_nobody(
+    peer: str, revived: bool, stops: bool
+) -> None:
+    """A host of a drill joins the real cluster afterwards, and still has its directory."""
+    node = leader()
+    later = Membership((Voter("drill"),), 1, 3, epoch=7, revived=revived)
+    with pytest.raises(Diverged) if stops else contextlib.nullcontext():
+        node.raft.hear(peer, later)
+    assert not node.raft.is_outdated()
