@@ -90,8 +90,9 @@ class Owner(Protocol):
     limits: LinkLimits
     security: LinkSecurity
     level: int
-    membership: Membership | None
 
+    @property
+    def membership(self) -> Membership | None: ...
     def count(self, counter: str, by: int = 1) -> int: ...
     def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
         """Count an event. Returns the total and whether to log a warning about this peer ("": a stranger)."""

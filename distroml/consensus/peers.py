@@ -6,7 +6,7 @@ newest connection per peer and lane counts, so frames of an old one are never de
 is bounded: frames, queues, handshakes, reconnect attempts per second.
 
 The peers are those that the flags name, and learners that dial. Once the voters have changed, nodes tell each other the
-membership in their logs, and dial the voters of all these (`dial_list`).
+membership in their logs, and dial the voters of all these (`roster`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from typing import Final
 from distroml import levels
 from distroml.consensus.authentication import LinkSecurity
 from distroml.consensus.connections import Inbound, Outbound
-from distroml.consensus.dial_list import dials_given, voter_addresses
 from distroml.consensus.frames import (
     HEADER_BYTES,
     LANE_OF,
@@ -39,6 +38,7 @@ from distroml.consensus.frames import (
 )
 from distroml.consensus.learner_table import LearnerTable
 from distroml.consensus.membership import FOUNDERS, Membership, Voter
+from distroml.consensus.roster import Roster
 
 __all__ = ["Address", "Channel", "Lane", "LinkLimits", "LinkSecurity", "PeerLinks"]
 
@@ -72,15 +72,9 @@ class PeerLinks:
         self.incarnation = incarnation
         self.cluster_id = cluster_id
         self.listen = listen
-        self._advertise = advertise
-        """Address at which the peers reach this learner; None: they know this node from their settings."""
-        self._given = dict(peers)
+        self._roster = Roster(name, peers, advertise)
         self.peers = {peer: address for peer, address in peers.items() if peer != name}
         """Those that are dialed."""
-        self.membership: Membership | None = FOUNDERS
-        """The newest in this node's log; None while that is blank."""
-        self._memberships: dict[str, Membership] = {}
-        """What peers last said of theirs."""
         self._membership_handlers: list[MembershipHandler] = []
         self._voters = b"" if advertise else voters_digest({name, *peers})
         self.limits = limits or LinkLimits()
@@ -120,11 +114,15 @@ class PeerLinks:
         """`handler(peer, membership)` is called with what an authenticated peer says of its log, also of another epoch."""
         self._membership_handlers.append(handler)
 
+    @property
+    def membership(self) -> Membership | None:
+        return self._roster.own
+
     def follow(self, membership: Membership | None) -> None:
         """This node's log has this membership now: tell the peers, and dial its voters."""
         if membership == self.membership:
             return
-        self.membership = membership
+        self._roster.own = membership
         for (_, lane), outbound in self._outbound.items():
             if lane is Lane.CONTROL:
                 self._tell_membership(outbound)
@@ -133,13 +131,9 @@ class PeerLinks:
 
     def voter(self, name: str) -> Voter:
         """This node or a peer, as a membership would list it."""
-        advertised = self._advertise if name == self.name else self.learners.addresses.get(name)
-        if advertised is not None:
-            return Voter(name, str(advertised), advertised=True)
-        listed = {one.name: one for one in self.membership.voters} if self.membership else {}
-        if name in listed and (listed[name].advertised or name not in self._given):
-            return listed[name]
-        return Voter(name, str(self._given.get(name) or self.peers.get(name) or ""))
+        own = self._roster.advertise
+        advertised = own if name == self.name else self.learners.addresses.get(name)
+        return self._roster.voter(name, advertised, self.peers.get(name))
 
     def connected(self, peer: str) -> bool:
         return peer in self._up
@@ -237,62 +231,38 @@ class PeerLinks:
     # ------------------------------------------------------------------ memberships
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
+        roster = self._roster
         if membership is None:
-            self._memberships.pop(peer, None)
+            roster.heard.pop(peer, None)
             return True
         for handler in self._membership_handlers:
             handler(peer, membership)
-        if membership.epoch != self._log_epoch and self.membership is not None:
+        if membership.epoch != roster.epoch and roster.own is not None:
             return False
-        before, self._memberships[peer] = self._memberships.get(peer, FOUNDERS), membership
-        if membership != before or membership.epoch != self._log_epoch:
+        before, roster.heard[peer] = roster.heard.get(peer, FOUNDERS), membership
+        if membership != before or membership.epoch != roster.epoch:
             self._drop_other_epochs()
             self._update_peers()
-        return peer in self._memberships
-
-    @property
-    def _log_epoch(self) -> int:
-        """A node with a blank log belongs to the latest epoch that it has heard of."""
-        if self.membership is not None:
-            return self.membership.epoch
-        return max((one.epoch for one in self._memberships.values()), default=0)
-
-    def _newest_membership(self) -> Membership:
-        return max((self.membership or FOUNDERS, *self._memberships.values()), key=Membership.order)
-
-    def _is_stranger_to(self, peer: str) -> bool:
-        """Whether this founder has to give its address: it votes no more, and the peer came later."""
-        if peer in self._given:
-            return False
-        newest = self._newest_membership()
-        return bool(newest.voters) and self.name not in newest.names
+        return peer in roster.heard
 
     def _tell_membership(self, outbound: Outbound) -> None:
         if outbound.version >= 4:
             outbound.say(Members(self.membership))
 
     def _drop_other_epochs(self) -> None:
-        epoch = self._log_epoch
-        for peer in [peer for peer, one in self._memberships.items() if one.epoch != epoch]:
-            del self._memberships[peer]
+        epoch, heard = self._roster.epoch, self._roster.heard
+        for peer in [peer for peer, one in heard.items() if one.epoch != epoch]:
+            del heard[peer]
             for table in (self._inbound, self._outbound):
                 for connection in filter(None, (table.get((peer, lane)) for lane in Lane)):
                     connection.abort()
 
-    def _wanted_peers(self) -> dict[str, Address]:
+    def _update_peers(self) -> None:
         dialing_in = {peer for peer, _ in self._inbound}
-        heard = {one for peer, one in self._memberships.items() if peer in dialing_in}
-        known = sorted({*heard, self.membership or FOUNDERS}, key=Membership.order)
-        all_given = dials_given(self.name, self.membership, self._up)
         wanted = {name: at for name, at in self.peers.items() if name in dialing_in}
-        wanted |= self._given if all_given else {}
-        wanted |= voter_addresses(self._given, known)
+        wanted |= self._roster.to_dial(dialing_in, self._up)
         wanted |= self.learners.addresses
         wanted.pop(self.name, None)
-        return wanted
-
-    def _update_peers(self) -> None:
-        wanted = self._wanted_peers()
         for peer in sorted(self.peers.keys() - wanted.keys()):
             self._forget(peer)
         for peer in sorted(wanted):
@@ -315,7 +285,7 @@ class PeerLinks:
                 inbound.abort()
         self._warned = {key: told for key, told in self._warned.items() if key[1] != peer}
         self._known_levels.pop(peer, None)
-        self._memberships.pop(peer, None)
+        self._roster.heard.pop(peer, None)
         del self.peers[peer]
 
     # ------------------------------------------------------------------ dialing
@@ -362,7 +332,7 @@ class PeerLinks:
         """One attempt: an established connection, or None."""
         self._epoch += 1
         address = self.peers[peer]
-        at = self._advertise or (self._given.get(self.name) if self._is_stranger_to(peer) else None)
+        at = self._roster.address_for(peer)
         hello = Hello(
             version=OLDEST_VERSION,
             cluster_id=self.cluster_id,
@@ -409,7 +379,7 @@ class PeerLinks:
 
     def _refusal(self, hello: Hello) -> str | None:
         theirs = hello.membership or FOUNDERS
-        has_changed = bool(theirs.voters or self._newest_membership().voters)
+        has_changed = bool(theirs.voters or self._roster.newest.voters)
         lasting = {peer for peer in self.peers if peer not in self.learners}
         if has_changed and hello.learner_at:
             # The flags say nothing of roles any more: whoever gives an address may come, unless its name is in use.
@@ -421,7 +391,7 @@ class PeerLinks:
             ):
                 lasting.discard(hello.name)
         elif has_changed:
-            lasting = {*self.peers, *self._given, *voter_addresses({}, [theirs])}
+            lasting = {*self.peers, *self._roster.known_with(theirs)}
         reason = hello_refusal(
             hello,
             name=self.name,
@@ -432,9 +402,9 @@ class PeerLinks:
         )
         if reason is not None or not hello.learner_at:
             return reason
-        return (
-            "unknown_peer" if self._advertise and not has_changed else self.learners.refusal(hello)
-        )
+        if self._roster.advertise and not has_changed:
+            return "unknown_peer"
+        return self.learners.refusal(hello)
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:
         if (reason := self._refusal(hello)) is not None:
@@ -463,8 +433,7 @@ class PeerLinks:
         if hello.learner_at:
             self._take_in(hello)
         elif hello.name not in self.peers:
-            known = self._given | voter_addresses(self._given, [hello.membership or FOUNDERS])
-            self._dial_at(hello.name, known[hello.name])
+            self._dial_at(hello.name, self._roster.known_with(hello.membership)[hello.name])
         self._known_levels[hello.name] = hello.level
         key = (connection.peer, connection.lane)
         older = self._inbound.get(key)
