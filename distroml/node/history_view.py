@@ -13,7 +13,7 @@ from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.following import Entry, follow
 from distroml.runtime.history.newest import Newest, NewestValues
 from distroml.runtime.history.queries import HistoryQueries
-from distroml.runtime.history.records import UndecodableRecord, decode_log, decode_metric
+from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_log, decode_metric
 from distroml.runtime.history.store import HistoryStore
 from distroml.runtime.history.subscriptions import Written
 
@@ -29,6 +29,7 @@ class HistoryView:
         caught_up: returns once this node has what others recorded of a job while it was away.
         is_imported: such a job has no history. What is stored under its id waits for the archive, and is
             that of a removed job, perhaps of another project.
+        is_undone: whether a stream is of a run that a lost cluster began after its backup. Its metrics do not count.
     """
 
     def __init__(
@@ -36,12 +37,13 @@ class HistoryView:
         store: HistoryStore,
         caught_up: Callable[[str], Awaitable[None]],
         is_imported: Callable[[str], bool] = lambda job_id: False,
+        is_undone: Callable[[StreamKey], bool] = lambda key: False,
     ) -> None:
         self._store = store
         self._caught_up = caught_up
         self._is_imported = is_imported
-        self._queries = HistoryQueries(store)
-        self._newest = NewestValues(store)
+        self._queries = HistoryQueries(store, is_undone=is_undone)
+        self._newest = NewestValues(store, is_undone)
         self._wakes = Wakes()
         store.listen(self._on_written)
 

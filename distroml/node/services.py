@@ -30,6 +30,7 @@ from distroml.node.parts import Parts
 from distroml.reports import NodeReport
 from distroml.runtime.blobs.uploads import Uploads
 from distroml.runtime.coordinator.observations import ObservedNode
+from distroml.runtime.history.records import StreamKey
 
 
 class NodeServices:
@@ -42,7 +43,9 @@ class NodeServices:
         self._digest = (-1, "")
         self.events = JobEvents(parts.replica.recent_events)
         self.tally = Tally(self.state, self.caught_up)
-        self.history = HistoryView(parts.history, parts.replicator.caught_up, self._is_imported)
+        self.history = HistoryView(
+            parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
+        )
         self.files = parts.files
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
@@ -95,6 +98,10 @@ class NodeServices:
     def _is_imported(self, job_id: str) -> bool:
         job = self.state().jobs.get(job_id)
         return job is not None and job.imported
+
+    def _is_undone(self, key: StreamKey) -> bool:
+        job = self.state().jobs.get(key.job_id)
+        return job is not None and job.run_id != key.run_id
 
     def observed(self) -> Mapping[str, ObservedNode]:
         return self._parts.observations.view()

@@ -31,3 +31,14 @@ async def test_an_import_does_not_inherit_the_history_of_a_removed_job(tmp_path,
     )
     assert [bool(one) for one in found] == [not imported] * len(found)
     assert not (await view.read_after("job-1", view.end_position("job-1"), 10)).records
+
+
+async def test_metrics_of_a_run_that_a_restore_has_undone_do_not_count(tmp_path):
+    store = HistoryStore(tmp_path)
+    view = HistoryView(store, at_once, is_undone=lambda key: key.run_id == "run-lost")
+    for run_id, generation, step in (("run-lost", 3, 90), ("run-1", 1, 5)):
+        metric = encode_metric(MetricRecord(step, 0, 1.0, {"loss": 1 / step}))
+        store.append(StreamKey("job-1", run_id, generation, 0, "metrics"), 0, [metric])
+    store.flush()
+    assert (await view.newest("job-1")).step == 5
+    assert await view.metric_extreme("job-1", "loss", highest=False) == (5, 0.2)

@@ -8,7 +8,7 @@ of the job's streams.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
@@ -91,8 +91,10 @@ class _Told:
 class NewestValues:
     """Listens to ``store`` and remembers each job's newest values."""
 
-    def __init__(self, store: HistoryStore) -> None:
-        self._store = store
+    def __init__(
+        self, store: HistoryStore, is_undone: Callable[[StreamKey], bool] = lambda key: False
+    ) -> None:
+        self._store, self._is_undone = store, is_undone
         self._jobs: dict[str, _Told] = {}
         self._size = 0
         self._unread = set(store.jobs()[:RECENT_JOBS])
@@ -127,7 +129,7 @@ class NewestValues:
         self._unread.discard(job_id)
         told, room = _Told(), READ_RECORDS
         heads = self._store.heads(job_id)
-        for key in sorted(filter(_counts, heads), key=lambda key: -key.generation):
+        for key in sorted(filter(self._counts, heads), key=lambda key: -key.generation):
             start = max(self._store.first_seq(key), heads[key] - room)
             records = self._store.read(key, start, READ_RECORDS * MAX_RECORD_BYTES)
             told.add(key.generation, records)
@@ -145,7 +147,7 @@ class NewestValues:
 
     def _on_written(self, written: Written, local: bool) -> None:
         key = written.key
-        if not _counts(key):
+        if not self._counts(key):
             return
         told = self._jobs.get(key.job_id)
         if told is None:
@@ -155,6 +157,5 @@ class NewestValues:
             told.add(key.generation, written.records[-2:])
             self._grew(told.size - before)
 
-
-def _counts(key: StreamKey) -> bool:
-    return key.kind == "metrics" and key.rank == 0
+    def _counts(self, key: StreamKey) -> bool:
+        return key.kind == "metrics" and key.rank == 0 and not self._is_undone(key)

@@ -100,8 +100,14 @@ class HistoryQueries:
         index_points: bound of the index of metrics in memory, in points.
     """
 
-    def __init__(self, store: HistoryStore, *, index_points: int = INDEX_POINTS) -> None:
-        self._store = store
+    def __init__(
+        self,
+        store: HistoryStore,
+        *,
+        index_points: int = INDEX_POINTS,
+        is_undone: Callable[[StreamKey], bool] = lambda key: False,
+    ) -> None:
+        self._store, self._is_undone = store, is_undone
         self._index_points = index_points
         self._indexes: dict[tuple[str, int], _RankIndex] = {}
         """By job and rank, the least recently used first."""
@@ -202,7 +208,11 @@ class HistoryQueries:
 
     def _metric_streams(self, job_id: str) -> list[tuple[StreamKey, int]]:
         heads = self._store.heads(job_id)
-        return [(key, head) for key, head in sorted(heads.items()) if key.kind == "metrics"]
+        return [
+            (key, head)
+            for key, head in sorted(heads.items())
+            if key.kind == "metrics" and not self._is_undone(key)
+        ]
 
     def _ranks(self, job_id: str) -> list[int]:
         return sorted({key.rank for key, head in self._metric_streams(job_id) if head})
