@@ -136,4 +136,4 @@ def test_a_node_that_does_not_suit_a_job_is_not_also_named_as_set_aside() -> Non
     nodes = scene.log.state.nodes
     nodes["a"] = replace(nodes["a"], standing=Standing(aside_for=("*",)))
     scene.submitted(**A100).step()
-    assert why_waiting(scene).endswith("does not match a (no label gpu)")
+    assert why_waiting(scene)["job-1"].endswith("does not match a (no label gpu)")
