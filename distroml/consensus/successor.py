@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml import levels
+from distroml.consensus.handlers.worker_groups import next_generation
 from distroml.consensus.machine import apply_entry
 from distroml.consensus.state import ClusterState, ProposerRecord
 from distroml.model import (
@@ -29,6 +30,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model.backups import Refounding
+from distroml.worker_groups import WorkerGroup
 
 LEAP: Final = 1000
 """Generations and incarnations leap by this, and by one more for each second: no job or node restarts that often."""
@@ -50,7 +52,7 @@ def successor(
     request: str,
     reason: str,
     at: float,
-    leap: int,
+    as_of: float,
     checkpoints: Mapping[str, tuple[Checkpoint, ...]],
 ) -> ClusterState:
     """All nodes are lost, and jobs that had ranks recover, at no cost to their ``max_restarts``.
@@ -58,14 +60,20 @@ def successor(
     Args:
         request: see ``Refounding``.
         reason: for people, as a clause.
+        as_of: when the lost cluster had ``state``.
         checkpoints: by job, those that it has now, where the lost cluster has saved further ones.
     """
+    leap = leap_after(at - as_of)
     state = replace(state, index=state.index + leap * ENTRIES_PER_LEAP)
     for command in _endings(state, reason, at):
         state = apply_entry(state, state.index + 1, c.Entry("", 0, 0, 0, at, command)).state
     index = state.index + 1
     active = {
-        job.job_id: _fenced(_with_checkpoints(job, checkpoints.get(job.job_id)), leap, index)
+        job.job_id: _fenced(
+            _with_time_left(_with_checkpoints(job, checkpoints.get(job.job_id)), at - as_of),
+            leap,
+            index,
+        )
         for job in state.active_jobs()
     }
     return replace(
@@ -79,6 +87,12 @@ def successor(
         proposers={
             name: ProposerRecord(record.incarnation + leap)
             for name, record in state.proposers.items()
+        },
+        worker_groups={
+            project: {
+                name: _started_over(group, leap, reason, at) for name, group in groups.items()
+            }
+            for project, groups in state.worker_groups.items()
         },
         files_read_at=0.0,
         refoundings=(*state.refoundings, Refounding(request=request, at=at, index=index))[
@@ -123,6 +137,27 @@ def _with_checkpoints(job: Job, checkpoints: tuple[Checkpoint, ...] | None) -> J
         checkpoints=checkpoints,
         committed_step=newest.step,
         committed_generation=newest.generation,
+    )
+
+
+def _with_time_left(job: Job, age_s: float) -> Job:
+    """A job with a time limit has as much of it left as it had in the state, like after a pause."""
+    if job.spec.time_limit_s is None or job.admitted_at is None:
+        return job
+    admitted_at = job.admitted_at + max(age_s, 0.0)
+    if job.release is None:
+        return replace(job, started_at=admitted_at)
+    return replace(job, release=replace(job.release, resumed_at=admitted_at))
+
+
+def _started_over(group: WorkerGroup, leap: int, reason: str, at: float) -> WorkerGroup:
+    """Its workers may live, and be rounds ahead. All of them have to register again."""
+    return replace(
+        next_generation(group, reason),
+        generation=group.generation + leap,
+        open_round=None,
+        saving=None,
+        changed_at=at,  # or it would be removed for having been idle since the state
     )
 
 

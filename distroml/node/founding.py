@@ -45,13 +45,12 @@ def found(
 ) -> None:
     """Takes effect with its last step, or not at all. The arguments are those of ``successor``, and of the state's log."""
     now = time.time()
-    leap = leap_after(now - as_of)
     state = successor(
         state,
         request=request,
         reason=reason,
         at=now,
-        leap=leap,
+        as_of=as_of,
         checkpoints=later_checkpoints(state, Stores(config.store_dir, config.stores)),
     )
     refound(
@@ -59,12 +58,16 @@ def found(
         cluster_id=config.settings.cluster_id,
         name=config.name,
         index=state.index,
-        term=term + leap,
+        term=term + leap_after(now - as_of),
         state=encode_state(state),
         after_epoch=epoch,
         revived=revived,
     )
-    _log.warning("%s. This node is the only voter; the others join it with --join.", reason)
+    _log.warning(
+        "%s. This node is the only voter. Stop all other nodes, move 'raft' out of their data directories, and start "
+        "them with --join: with their old logs, they may go on as a second cluster.",
+        reason,
+    )
     for line in (undone_since(as_of), *not_here(config, state)):
         _log.warning("%s", line)
 
@@ -76,7 +79,7 @@ def shown(at: float) -> str:
 def undone_since(at: float) -> str:
     return (
         f"What the cluster did after {shown(at)} is undone: tokens that were revoked since then work again, later "
-        "jobs are unknown, and jobs that have ended since run again."
+        "jobs and versions of datasets are unknown, and jobs that have ended since run and notify their webhooks again."
     )
 
 
@@ -113,7 +116,10 @@ def later_checkpoints(state: ClusterState, stores: Stores) -> dict[str, tuple[Ch
         except (DistroMLError, OSError) as error:
             failed.add(name)
             _log.warning(
-                "jobs in %s go on without checkpoints that they saved later: %s", name, error
+                "%s cannot be read, so its jobs go on without checkpoints that they saved later, and the earlier ones "
+                "may be deleted by now: %s",
+                name,
+                error,
             )
     return later
 

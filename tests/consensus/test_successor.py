@@ -13,12 +13,13 @@ from distroml.model import GONE, JobStatus
 from distroml.runtime.coordinator.garbage import garbage, needed
 from tests.builders import Log, checkpoint, commit, fail, form, members, node, running, submit
 from tests.consensus.test_machine import COMMANDS
+from tests.consensus.test_worker_groups import arrive, register
 
 
 def refounded(state: ClusterState, age_s: float = 0.0) -> Log:
     log = Log(incarnation=1 + leap_after(age_s) + 1)
     log.state = successor(
-        state, request="--revive x", reason="lost", at=9.0, leap=leap_after(age_s), checkpoints={}
+        state, request="--revive x", reason="lost", at=9.0, as_of=9.0 - age_s, checkpoints={}
     )
     return log
 
@@ -72,3 +73,33 @@ def test_any_state_has_a_successor_with_its_jobs_and_no_living_node(
     assert state.jobs.keys() == lost.state.jobs.keys()
     assert {one.status for one in state.nodes.values()} <= GONE
     assert not {JobStatus.STARTING, JobStatus.RUNNING} & {one.status for one in state.jobs.values()}
+
+
+def test_external_workers_start_over_in_a_generation_that_the_lost_cluster_never_had() -> None:
+    lost = Log()
+    for command in (register("0a"), register("1a"), arrive("0a", 0), arrive("1a", 0)):
+        lost.ok(command)
+    log = refounded(lost.state)
+    assert log(arrive("0a", 1)).outcome.error == "worker-lost"
+    for command in (register("0b", previous="0a"), register("1c"), arrive("0b", 0)):
+        log.ok(command)
+    group = log.state.worker_groups["default"]["g"]
+    assert (group.generation, group.rounds, group.vacant) == (1 + LEAP, 0, ())
+
+
+def test_the_time_since_the_state_does_not_count_against_a_time_limit() -> None:
+    lost = running(Log(), time_limit_s=3600)
+    job = refounded(lost.state, 86_400.0).job()
+    assert job.admitted_at == lost.job().admitted_at + 86_400.0
+
+
+def test_a_notification_says_that_the_lost_cluster_may_have_sent_one_too() -> None:
+    log = refounded(running(Log(), webhook="https://a.example/x").state)
+    log.ok(submit("job-2", webhook="https://a.example/x"))
+    for job_id in ("job-1", "job-2"):
+        log.ok(c.CancelJob(job_id=job_id, reason="enough"))
+    earlier, later = (
+        one.job.reason for one in log.state.notifications.of("default").pending.values()
+    )
+    assert "may have been told before" in earlier
+    assert later == "enough"

@@ -35,6 +35,9 @@ MAX_ENDED = 100
 MAX_METRICS = 16
 MAX_REASON_CHARACTERS = 500
 
+_PERHAPS_AGAIN: Final = (
+    "the cluster was restored or revived, so an end of this job may have been told before"
+)
 _ENDS: Final = {
     JobStatus.COMPLETED: Occasion.COMPLETED,
     JobStatus.FAILED: Occasion.FAILED,
@@ -84,6 +87,8 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
     if job.spec.webhook is not None:
         receivers[job.spec.webhook] = None
     news = _news(job)
+    if job.terminal and state.refoundings and job.submit_index < state.refoundings[-1].index:
+        news = replace(news, reason=f"{news.reason} ({_PERHAPS_AGAIN})")
     outbox = _queued(
         outbox,
         (

@@ -77,6 +77,11 @@ def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGrou
         reason = losses(group) or f"{who} {how}"
     else:
         return group
+    return next_generation(group, reason)
+
+
+def next_generation(group: WorkerGroup, reason: str) -> WorkerGroup:
+    """The group once all of its ranks have to register again."""
     return replace(
         group,
         generation=group.generation + 1,
