@@ -227,6 +227,7 @@ class Archiver:
         async with self._database.transaction() as connection:
             if not await writing.try_lock(connection, uid, job.job_id):
                 return None
+            await writing.set_apart_undone(connection, uid, run)
             key = await writing.key_of(connection, uid, run)
             in_doubt = job.job_id in self._differing or self._compared != self._gaps()
             whole = in_doubt or key is None or run.forgotten_at is not None

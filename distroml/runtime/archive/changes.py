@@ -23,6 +23,8 @@ class Run(Struct, frozen=True, kw_only=True):
     job: Job
     project_uid: str
     forgotten_at: float | None = None
+    refounded_index: int = 0
+    """Where the log began when the cluster was last restored or revived."""
 
     def record(self) -> bytes:
         """The job, as all nodes of the cluster can read it."""
@@ -57,7 +59,27 @@ def run_in(state: ClusterState, job: Job) -> Run:
     """A job of ``state`` as a run."""
     project = state.project(job.project)
     uid = project.uid if project else ""
-    return Run(index=state.index, level=state.level, job=job, project_uid=uid)
+    refounded_index = state.refoundings[-1].index if state.refoundings else 0
+    return Run(
+        index=state.index,
+        level=state.level,
+        job=job,
+        project_uid=uid,
+        refounded_index=refounded_index,
+    )
+
+
+def is_undone(stored: Job, job: Job) -> bool:
+    """Whether a lost cluster had a result, a failure or a whole run of a job that the refounded one would overwrite.
+
+    What it has merely trained and saved is no such thing: generations leap.
+    """
+    failures = {one.observed_at for one in job.incidents}
+    return (
+        (stored.terminal and stored.finished_at != job.finished_at)
+        or (stored.generation is not None and stored.run_id != job.run_id)
+        or any(one.observed_at not in failures for one in stored.incidents[-1:])
+    )
 
 
 def changes_of(

@@ -60,7 +60,7 @@ def heads_of(history: HistoryStore, job: Job) -> dict[StreamKey, int]:
     return {
         key: history.next_seq(key) if job.terminal else head
         for key, head in sorted(written.items())
-        if key.kind == "metrics"
+        if key.kind == "metrics" and key.run_id == job.run_id
     }
 
 

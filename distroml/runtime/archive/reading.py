@@ -35,7 +35,7 @@ FROM runs WHERE cluster_uid = $1
     AND ($5::text IS NULL OR name LIKE $5)
     AND ($6::boolean IS NULL OR (forgotten_at IS NOT NULL) = $6)
     AND ($7::bigint IS NULL OR submit_index < $7)
-ORDER BY submit_index DESC LIMIT $8
+ORDER BY {newest} DESC LIMIT $8
 """
 _LATEST: Final = """
 SELECT name, value FROM (
@@ -81,7 +81,8 @@ class Reader:
         texts = (search.reference, search.project, search.name and _like(search.name))
         async with self._transaction() as connection:
             found = await connection.fetch(
-                _RUNS,
+                # Of the runs of one job, the one that the cluster knew last.
+                _RUNS.format(newest="log_index" if search.reference else "submit_index"),
                 self._cluster_uid(),
                 None if projects is None else msgspec.json.encode(projects).decode(),
                 *(one and text(one) for one in texts),

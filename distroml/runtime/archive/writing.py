@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
 from asyncpg import Connection
+from msgspec.structs import replace
 
+from distroml.model import Job
 from distroml.runtime.archive import rows
-from distroml.runtime.archive.changes import Change, Run, as_known
+from distroml.runtime.archive.changes import Change, Run, as_known, is_undone
 from distroml.runtime.archive.rows import Row
 
 JOB_LOCK: Final = "hashtextextended($1::text || $2::text, 0)"
@@ -39,6 +42,10 @@ WHERE run_key = $1 AND incident = $2 AND last_lines IS NULL
 _RETIRE_UNLISTED: Final = """
 UPDATE checkpoints SET retired_at = $3 WHERE run_key = $1 AND log_index < $2 AND retired_at IS NULL
 """
+_SET_APART: Final = """
+UPDATE runs SET submit_index = $2, record = $3, reason = $4, forgotten_at = coalesce(forgotten_at, now())
+WHERE run_key = $1
+"""
 
 
 async def try_lock(connection: Connection, cluster_uid: str, job_id: str) -> bool:
@@ -52,6 +59,24 @@ async def key_of(connection: Connection, cluster_uid: str, run: Run) -> int | No
     query, job = f"SELECT run_key FROM runs WHERE {_THE_RUN}", run.job
     key: int | None = await connection.fetchval(query, cluster_uid, job.job_id, job.submit_index)
     return key
+
+
+async def set_apart_undone(connection: Connection, cluster_uid: str, run: Run) -> None:
+    """Keep what a lost cluster wrote of a run after its backup, as a forgotten run of its own. The caller has the job's lock."""
+    if run.job.submit_index >= run.refounded_index:
+        return
+    query = f"SELECT run_key, record FROM runs WHERE {_THE_RUN} AND log_index < $4"
+    job = run.job
+    found = await connection.fetchrow(
+        query, cluster_uid, job.job_id, job.submit_index, run.refounded_index
+    )
+    if found and is_undone(stored := msgspec.msgpack.decode(found["record"], type=Job), job):
+        index, reason = (
+            stored.change_index,
+            rows.text(f"undone by a restore or revival: {stored.reason}"),
+        )
+        record = replace(run, job=replace(stored, submit_index=index, reason=reason)).record()
+        await connection.execute(_SET_APART, found["run_key"], index, record, reason)
 
 
 async def write_run(

@@ -9,6 +9,8 @@ import pytest
 
 from distroml.commands import ImportCheckpoints
 from distroml.commands.housekeeping import LabelJob
+from distroml.consensus.state import encode_state
+from distroml.consensus.successor import successor
 from distroml.errors import Unavailable
 from distroml.labels import LabelChange
 from distroml.runtime.archive import archiver, database, outbox, writing
@@ -237,3 +239,34 @@ async def test_a_damaged_outbox_is_put_aside(voter, tmp_path, intact):
     node.apply(*life())
     await node.write()
     assert len(await node.runs()) == node.archiver.losses.counts["outboxes"] == 1
+
+
+@pytest.mark.parametrize(
+    ("known", "further", "kept_apart"),
+    [(1, 3, True), (4, 13, True), (4, 8, True), (3, 4, False)],
+    ids=["started", "ended", "failed", "saved"],
+)
+async def test_what_a_lost_cluster_did_after_its_backup_stays(
+    server, voter, known, further, kept_apart
+):
+    """``known`` commands of the job's life are in the backup."""
+    lost, commands = await voter(), life(3)[:-1]
+    commands[12] = commands[-1]
+    lost.apply(*commands[:known])
+    backup = lost.replica.state
+    lost.apply(*commands[known:further], submit("later"))
+    lost.report(losses(range(1, 6)))
+    await lost.write()
+    (before,) = await lost.runs(reference=JOB)
+
+    state = successor(backup, request="", reason="lost", at=99.0, as_of=9.0, checkpoints={})
+    restored = await voter(snapshot=encode_state(state))  # with the history of the lost cluster
+    await restored.write()
+    now, *earlier = await restored.runs(reference=JOB)
+    assert (now.job, now.forgotten_at) == (state.jobs[JOB], None)
+    assert now.step == (5 if now.job.run_id == before.job.run_id else 0)
+    assert [(one.key, one.job.status, one.step) for one in earlier if one.forgotten_at] == (
+        [(before.key, before.job.status, 5)] if kept_apart else []
+    )
+    assert all(one.job.reason.startswith("undone by a restore") for one in earlier)
+    assert len(await restored.runs(reference="later", forgotten=True)) == 1
