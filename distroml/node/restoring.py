@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from distroml import backup_file
 from distroml.backup_file import HISTORY, Backup
 from distroml.config.checked import NodeConfig
 from distroml.consensus.state import ClusterState, decode_state
 from distroml.durable import sync_directory
 from distroml.errors import ConfigError, StoreError
+from distroml.model.backups import LastBackup
 from distroml.node.founding import found, shown
 from distroml.node.stopped_log import StoppedLog
 from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX
@@ -60,9 +63,10 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
     if header.cluster_id != config.settings.cluster_id:
         _log.warning("cluster '%s' is now '%s'", header.cluster_id, config.settings.cluster_id)
     _leave_receipt(path, receipt)
+    whole = header.with_files and not backup.missing.count
     found(
         config,
-        state,
+        replace(state, last_backup=LastBackup(at=header.at, index=header.index, with_files=whole)),
         request=request,
         reason=f"the cluster was restored from its backup of {shown(header.at)}",
         as_of=header.at,

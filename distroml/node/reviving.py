@@ -68,17 +68,26 @@ def _code(log: StoppedLog, at: float) -> str:
 
 def _described(config: NodeConfig, log: StoppedLog) -> list[str]:
     others = ", ".join(name for name in log.voters if name != config.name) or "none"
-    return [
+    lines = [
         f"The log of node {config.name} ends in term {log.last_term} at index {log.last_index}, on "
         f"{shown(log.last_at)}. It has {counted(len(log.state.jobs), 'job')}.",
-        f"Not known to be committed: its last {counted(log.unconfirmed, 'command')}. All are kept, so a "
-        "write that got no answer may take effect.",
         f"Later writes that were acknowledged may be on the other voters, which will be fenced: {others}.",
     ]
+    if log.unconfirmed:
+        lines.append(
+            f"Not known to be committed: its last {counted(log.unconfirmed, 'command')}. All are kept, so a "
+            "write that got no answer may take effect."
+        )
+    if log.fenced:
+        lines.append(
+            "This node was fenced: the cluster has gone on without this log. Revive from it only if all nodes "
+            "of that cluster are lost, since they would be fenced in turn."
+        )
+    return lines
 
 
 def _check_no_majority(config: NodeConfig, log: StoppedLog) -> None:
-    others = {name: at for name, at in config.voters.items() if name != config.name}
+    others = {name: at for name, at in log.addresses.items() if name != config.name}
     running = [name for name, at in others.items() if name in log.voters and _listens(at)]
     if running and 2 * (len(running) + (config.name in log.voters)) > len(log.voters):
         raise _refused(

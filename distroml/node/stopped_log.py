@@ -8,10 +8,13 @@ from msgspec import Struct
 
 from distroml.commands import decode_entry
 from distroml.config.checked import NodeConfig
+from distroml.consensus.peers import Address
 from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.refounding import read_log
 from distroml.consensus.replica import Replica
+from distroml.consensus.roster import Roster
 from distroml.consensus.state import ClusterState
+from distroml.consensus.storage import QUARANTINED
 from distroml.errors import ConfigError
 from distroml.model.backups import Refounding
 
@@ -30,6 +33,10 @@ class StoppedLog(Struct, frozen=True, kw_only=True):
     """Commands that it does not know to be committed."""
     epoch: int
     voters: tuple[str, ...]
+    addresses: dict[str, Address]
+    """Of the voters, and of all that the flags name."""
+    fenced: bool
+    """The node has found that this log is not the cluster's, and does not start with it."""
 
     def refounding(self, request: str) -> Refounding | None:
         return next((one for one in self.state.refoundings if one.request == request), None)
@@ -67,4 +74,6 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         unconfirmed=sum(index > log.known_committed for index, _ in log.entries),
         epoch=log.epoch,
         voters=log.voters or tuple(config.voters),
+        addresses=Roster(config.name, config.voters, None).known_with(log.membership),
+        fenced=(directory / QUARANTINED).exists(),
     )

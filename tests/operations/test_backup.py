@@ -13,6 +13,7 @@ import pytest
 
 from distroml import trees
 from distroml.client import AsyncClient
+from distroml.client.calls.backups import verify_backup
 from distroml.errors import InvalidRequest, NotFound, PermissionDenied, StoreError
 from distroml.local_cluster import LocalCluster, LocalNode
 from distroml.runtime.blobs.directory import BlobDirectory
@@ -154,7 +155,7 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
 
 
 async def test_a_backup_says_which_files_no_node_gave(
-    start_cluster: StartCluster, tmp_path: Path
+    start_cluster: StartCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "code").mkdir()
     (tmp_path / "code/train.py").write_text(SCRIPT)
@@ -172,6 +173,8 @@ async def test_a_backup_says_which_files_no_node_gave(
             await client.backup(tmp_path / "nowhere/b.tar")
         with tarfile.open(cluster.directory / "cluster.tar") as archive:
             assert f"store/blobs/{code}" in archive.getnames()
+        monkeypatch.setenv("HOME", str(cluster.directory))
+        assert verify_backup("~/cluster.tar")["jobs"] == 1
 
 
 @pytest.mark.quick("voter")
@@ -207,6 +210,10 @@ async def test_one_survivor_revives_the_cluster_and_fences_the_old_voters(
             node.start()
         for node in (a, b):
             assert await ended(cluster, node) == 1
+        a.arguments += ["--revive", "show"]
+        a.start()
+        assert await ended(cluster, a) == 0
+        assert "This node was fenced" in a.log_tail()
         await survivor.stop()
         survivor.start()
         await cluster.wait_ready(name)
@@ -214,3 +221,18 @@ async def test_one_survivor_revives_the_cluster_and_fences_the_old_voters(
         async with cluster.client("b") as rejoined:
             known = {job["job_id"] for job in (await rejoined.jobs())["jobs"]}
         assert known == {first, second}, lost
+
+
+async def test_no_node_is_revived_beside_a_majority_that_its_flags_do_not_name(
+    start_cluster: StartCluster,
+) -> None:
+    async with start_cluster(nodes=1, learners=2, slots=0) as cluster, cluster.client() as client:
+        for name in ("l1", "l2"):
+            await client.add_voter(name)
+        a = cluster.nodes["a"]
+        a.kill()
+        for exit_code in (0, 2):
+            a.arguments += ["--revive", a.log_tail().split()[-1] if exit_code else "show"]
+            a.start()
+            assert await ended(cluster, a) == exit_code
+        assert "not revived while these voters run: l1, l2" in a.log_tail()

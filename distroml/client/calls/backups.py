@@ -28,7 +28,7 @@ def verify_backup(path: str | os.PathLike[str]) -> Json:
     """Read all of a backup, and describe it. Raises ``StoreError`` for one that is not whole."""
     from distroml import backup_file  # with tarfile, which no other command needs
 
-    return _described(backup_file.read(Path(path)))
+    return _described(backup_file.read(Path(path).expanduser()))
 
 
 class BackupCalls(Calls):
