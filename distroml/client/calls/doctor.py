@@ -87,7 +87,10 @@ def _api(checkup: Json, healths: _Answers) -> Iterator[Json]:
             yield _finding("note", name, problem, "Give it an --http-url of its own.")
         elif health["node"] not in checkup["heard"]:
             problem = f"it runs, but {checkup['self']} does not hear it; it says: {health['reason'] or 'all is well'}"
-            advice = "Check the network between them, and their logs for refused links."
+            advice = (
+                "Check the network between them, and their logs for refused links. After a restore it may be part of "
+                "the old cluster: then stop it, move its directory 'raft' away, and start it with --join."
+            )
             yield _finding("error", health["node"], problem, advice)
 
 
