@@ -64,11 +64,11 @@ class RealDisk:
         if time.monotonic() < self._next_stamp_s:
             return
         self._next_stamp_s = time.monotonic() + STAMP_PAUSE_S
-        temporary = path.with_name(path.name + ".tmp")
         with contextlib.suppress(OSError):
-            with temporary.open("w") as file:
-                file.write(f"{fingerprint(temporary)}\n")
-            os.replace(temporary, path)
+            # Not by renaming: ext4 would write it to the disk first, which takes as long as several appends.
+            path.unlink(missing_ok=True)
+            with path.open("x") as file:
+                file.write(f"{fingerprint(path)}\n")
 
     def open_append(self, path: Path) -> int:
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

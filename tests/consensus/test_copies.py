@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from distroml.consensus import disk
+from distroml.consensus import storage as storage_module
 from distroml.consensus.raft_log import AppendRecords, ProvenRecord, TermRecord
 from distroml.consensus.storage import STAMP, open_storage
 from distroml.consensus.wal import Identity
@@ -50,7 +51,9 @@ def test_what_a_loss_of_power_leaves_of_the_stamp_is_no_sign_of_a_copy(
     assert counts(tmp_path)
 
 
-def test_the_log_is_written_although_the_stamp_cannot_be(tmp_path: Path) -> None:
-    (tmp_path / f"{STAMP}.tmp").mkdir()
+def test_the_log_is_written_although_the_stamp_cannot_be(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage_module, "STAMP", "missing/stamp")
     counts(tmp_path)
     assert counts(tmp_path)
