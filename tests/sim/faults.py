@@ -140,7 +140,8 @@ def _draw(rng: random.Random, number: int, at: float, kind: str, names: list[str
         case "wipe":
             return msgspec.structs.replace(fault, node=rng.choice(names))
         case "restore":
-            return msgspec.structs.replace(fault, value=round(rng.uniform(0.1, 6.0), 3))
+            value = round(rng.uniform(0.1, 6.0), 3)
+            return msgspec.structs.replace(fault, value=value, after=rng.random() < 0.5)
         case "voter":
             return msgspec.structs.replace(fault, others=(rng.choice(names),))
         case _:
@@ -248,9 +249,22 @@ class Nemesis:
         self._lose(fault, name, None)
 
     def _restore(self, fault: Fault, name: str) -> None:
-        """A copy is taken now, and takes the directory's place some seconds later."""
-        copy = self.cluster.copy(name)
+        """A copy is taken now, and takes the directory's place some seconds later.
+
+        With `after` it does the most harm: meanwhile the node is one of a bare majority, and afterwards it is alone with those
+        that missed all of that. Faults that are drawn one by one hardly ever meet so.
+        """
+        cluster, copy = self.cluster, self.cluster.copy(name)
         self._later(fault.value, lambda: self._lose(fault, name, copy))
+        voters = cluster.checker.voters_at(cluster.checker.highest)
+        if fault.after and name in voters and len(voters) > 2:
+            others = [one for one in voters if one != name]
+            behind = self._rng(fault).sample(others, (len(voters) - 1) // 2)
+            split = msgspec.structs.replace(fault, one_way=False, power=True)
+            before = msgspec.structs.replace(split, others=tuple(behind), for_s=fault.value)
+            then = msgspec.structs.replace(split, others=(name, *behind), for_s=fault.for_s + 2.0)
+            self._partition(before, name)
+            self._later(fault.value, lambda: self._partition(then, name))
 
     def _lose(self, fault: Fault, name: str, copy: Copy | None) -> None:
         """A directory is lost: of the voters' a minority at a time, whatever the others are doing. A lost one counts
