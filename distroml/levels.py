@@ -202,7 +202,7 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.refoundings": 10,
     "Job.restored": 10,
     "JobSpec.node_selector": 10,
-    "Node.standing": 10,
+    "Node.failures": 10,
     "Job.ruled_out": 10,
     "FailGeneration.ruled_out": 10,
     "Node.drain_deadline": 10,

@@ -7,7 +7,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from distroml.model.generations import Member
-from distroml.model.standing import Standing
+from distroml.model.host_failures import HostFailures
 
 
 class NodeStatus(StrEnum):
@@ -42,7 +42,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     """The incarnation whose agent spawned the workers that run there; 0: this one."""
     drain_deadline: float | None = None
     """When the drain must have emptied it, in Unix seconds of the node's own clock."""
-    standing: Standing = Standing()
+    failures: HostFailures = HostFailures()
 
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""

@@ -62,7 +62,7 @@ from distroml.runtime.coordinator.observations import Observations
 from distroml.runtime.coordinator.queue_window import only_queues
 from distroml.runtime.coordinator.report_relay import ReportRelay
 from distroml.runtime.coordinator.worker_versions import must_reserve
-from distroml.runtime.environments.inventory import Stocktaker
+from distroml.runtime.environments.inventory import InventoryCache
 from distroml.runtime.folder.service import FolderService
 from distroml.runtime.history.copying import HistoryReplicator
 from distroml.runtime.history.store import HistoryStore
@@ -250,7 +250,7 @@ class Composition:
             copies=self.copies,
             blobs=self.blobs,
         )
-        stocktaker = Stocktaker(
+        inventory = InventoryCache(
             config.labels,
             config.secrets_dir,
             lambda: self.replica.state,
@@ -272,7 +272,7 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.agreement.comparison.newest,
                 reach=self.doors.reach,
-                inventory=stocktaker.inventory,
+                inventory=inventory.current,
                 notice_s=self.notices.left_s,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(

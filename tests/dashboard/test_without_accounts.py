@@ -15,8 +15,8 @@ from playwright.async_api import Route, expect
 from distroml.commands import FailGeneration
 from distroml.http.routes.job_records import MAX_METRIC_NAMES
 from distroml.model import Cause, FailureKind, JobStatus
+from distroml.model.host_failures import HostFailures
 from distroml.model.inventory import Inventory
-from distroml.model.standing import Standing
 from distroml.reports import NodeReport
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
@@ -216,7 +216,7 @@ async def test_a_node_shows_its_labels_and_why_it_is_set_aside(api: Api, tab: Ta
     api.node.register("z")
     api.node.reports["z"] = Observed(report)
     nodes = api.node.state().nodes
-    nodes["z"] = replace(nodes["z"], standing=Standing(aside_for=("*",)))
+    nodes["z"] = replace(nodes["z"], failures=HostFailures(aside_for=("*",)))
     await tab.page.goto(f"{api.base}/#/")
     await tab.page.reload()
     await tab.shows("gpu=a100")

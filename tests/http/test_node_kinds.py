@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from distroml.accounts import Role
+from distroml.model.host_failures import FailedJob, HostFailures
 from distroml.model.inventory import Inventory
-from distroml.model.standing import FailedJob, Standing
 from distroml.reports import NodeReport
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, Observed
@@ -22,7 +22,9 @@ async def test_a_project_learns_nothing_of_the_others(api: Api) -> None:
     api.node.reports["a"] = Observed(report)
     nodes, failed = api.node.state().nodes, (FailedJob(0.0, "job-vision", "vision"),)
     for whom in ("vision", "*"):
-        nodes["a"] = replace(nodes["a"], standing=Standing(failed_jobs=failed, aside_for=(whom,)))
+        nodes["a"] = replace(
+            nodes["a"], failures=HostFailures(failed_jobs=failed, aside_for=(whom,))
+        )
         (own,) = (await api.get("/api/cluster/nodes", headers=vision)).json["nodes"]
         assert (own["secrets"], own["set_aside"]["jobs"]) == ({"vision": ["KEY"]}, ["job-vision"])
         (other,) = (await api.get("/api/cluster/nodes", headers=speech)).json["nodes"]

@@ -229,7 +229,7 @@ async def test_answers_of_what_lies_around_a_handler_are_described(api: Api) -> 
         path = re.sub(r"{\w+}", "1", route.path)
         reply = await api.call(route.method, path)
         assert (reply.status == 503) == (
-            route.access is not Access.PUBLIC and path not in ("/metrics", "/api/cluster/checkup")
+            route.access is not Access.PUBLIC and path not in ("/metrics", "/api/cluster/diagnosis")
         ), path
     assert len(api.answers) > len(ROUTES)
     assert undocumented(api.server, api.answers) == []

@@ -1,4 +1,4 @@
-"""The clients' method that checks a cluster: one node's checkup, and whether each node's API answers from here."""
+"""The clients' method that checks a cluster: one node's diagnosis, and whether each node's API answers from here."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ class DoctorCalls(Calls):
         Returns ``{"seen_from": node or None, "checks": {name: [findings]}, "errors": 0, "warnings": 0}``.
         """
         target, timeout_s = self._transport.target, min(self._transport.timeout_s, ASK_TIMEOUT_S)
-        checkups = await _ask_each(target, target.urls, "/api/cluster/checkup", timeout_s)
-        checkup = _best(checkups)
-        urls = dict.fromkeys([*target.urls, *(checkup["urls"].values() if checkup else ())])
+        diagnoses = await _ask_each(target, target.urls, "/api/cluster/diagnosis", timeout_s)
+        diagnosis = _best(diagnoses)
+        urls = dict.fromkeys([*target.urls, *(diagnosis["urls"].values() if diagnosis else ())])
         # The token goes only to the nodes that the user has named.
         healths = await _ask_each(replace(target, token=None), urls, "/health", timeout_s)
-        api = _api(checkup, healths) if checkup else _api_alone(checkups, healths)
-        checks = {**(checkup["checks"] if checkup else {}), "api": list(api)}
+        api = _api(diagnosis, healths) if diagnosis else _api_alone(diagnoses, healths)
+        checks = {**(diagnosis["checks"] if diagnosis else {}), "api": list(api)}
         severities = [one["severity"] for found in checks.values() for one in found]
         return {
-            "seen_from": checkup["self"] if checkup else None,
+            "seen_from": diagnosis["self"] if diagnosis else None,
             "checks": checks,
             "errors": severities.count("error"),
             "warnings": severities.count("warning"),
@@ -65,28 +65,28 @@ async def _ask_each(target: Target, urls: Iterable[str], path: str, timeout_s: f
     return dict(await asyncio.gather(*map(ask, urls)))
 
 
-def _best(checkups: _Answers) -> Json | None:
+def _best(diagnoses: _Answers) -> Json | None:
     """That of the node which knows most. Raises what is wrong with the caller if that is why there is none."""
-    answered = [one for one in checkups.values() if not isinstance(one, DistroMLError)]
-    for one in () if answered else checkups.values():
+    answered = [one for one in diagnoses.values() if not isinstance(one, DistroMLError)]
+    for one in () if answered else diagnoses.values():
         if isinstance(one, Unauthorized | PermissionDenied | ConfigError):
             raise one
     return max(answered, key=lambda one: (bool(one["leader"]), len(one["heard"])), default=None)
 
 
-def _api(checkup: Json, healths: _Answers) -> Iterator[Json]:
-    names = {url: name for name, url in checkup["urls"].items()}
+def _api(diagnosis: Json, healths: _Answers) -> Iterator[Json]:
+    names = {url: name for name, url in diagnosis["urls"].items()}
     for url, health in healths.items():
         name = names.get(url)
         if isinstance(health, DistroMLError):
-            if name is None or name in checkup["heard"]:  # else it is known to be down
+            if name is None or name in diagnosis["heard"]:  # else it is known to be down
                 advice = "Clients here cannot use it. If they should, check its --http-url and the firewall."
                 yield _finding("warning", name, health.detail, advice)
         elif name is not None and health["node"] != name:
             problem = f"its URL {url} leads to node {health['node']} from here"
             yield _finding("note", name, problem, "Give it an --http-url of its own.")
-        elif health["node"] not in checkup["heard"]:
-            problem = f"it runs, but {checkup['self']} does not hear it; it says: {health['reason'] or 'all is well'}"
+        elif health["node"] not in diagnosis["heard"]:
+            problem = f"it runs, but {diagnosis['self']} does not hear it; it says: {health['reason'] or 'all is well'}"
             advice = (
                 "Check the network between them, and their logs for refused links. After a restore it may be part of "
                 "the old cluster: then stop it, move its directory 'raft' away, and start it with --join."
@@ -94,15 +94,15 @@ def _api(checkup: Json, healths: _Answers) -> Iterator[Json]:
             yield _finding("error", health["node"], problem, advice)
 
 
-def _api_alone(checkups: _Answers, healths: _Answers) -> Iterator[Json]:
-    """What is known where no node gives a checkup, as older ones do not."""
+def _api_alone(diagnoses: _Answers, healths: _Answers) -> Iterator[Json]:
+    """What is known where no node gives a diagnosis, as older ones do not."""
     for url, health in healths.items():
         if isinstance(health, DistroMLError):
             yield _finding("error", None, health.detail, "")
             continue
         if health["reason"]:
             yield _finding("error", health["node"], health["reason"], "Its log has more.")
-        problem = f"nothing else was checked, since {url} gives no checkup: {checkups[url]}"
+        problem = f"nothing else was checked, since {url} gives no diagnosis: {diagnoses[url]}"
         advice = (
             f"It runs version {health['version']}. Upgrade it, or name another node with --url."
         )

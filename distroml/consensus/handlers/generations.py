@@ -22,7 +22,11 @@ from distroml.consensus.handlers.change import (
     told,
     updated,
 )
-from distroml.consensus.handlers.standing import STANDING_LEVEL, after_completion, after_failure
+from distroml.consensus.handlers.host_failures import (
+    HOST_FAILURES_LEVEL,
+    after_completion,
+    after_failure,
+)
 from distroml.consensus.state import MAX_INCIDENTS, ClusterState
 from distroml.model import (
     ASSIGNED,
@@ -255,7 +259,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         highest_step=max(job.highest_step, command.highest_step),
         backoff_s=command.backoff_s,
         incidents=_with_incident(job, context, command, command.reason),
-        ruled_out=command.ruled_out if state.level >= STANDING_LEVEL else (),
+        ruled_out=command.ruled_out if state.level >= HOST_FAILURES_LEVEL else (),
     )
     return after_failure(change, context, job.job_id)
 

@@ -11,7 +11,7 @@ from distroml.commands.voters import RemoveVoter
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
-from distroml.model.standing import Standing
+from distroml.model.host_failures import HostFailures
 
 ROSTER_LEVEL: Final = 7
 
@@ -39,7 +39,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         registered_at=context.at,
         changed_at=context.at,
         workers_since=command.workers_since,
-        standing=known.standing if known else Standing(),
+        failures=known.failures if known else HostFailures(),
         drain_deadline=known.drain_deadline if known else None,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
@@ -99,8 +99,8 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
     deadline = min(deadlines, default=None) if changed.drained and state.level >= 10 else None
     changed = replace(changed, drain_deadline=deadline)
-    if command.drained is False and (node.standing.failed_jobs or node.standing.aside_for):
-        changed = replace(changed, standing=Standing(since=context.at))
+    if command.drained is False and (node.failures.failed_jobs or node.failures.aside_for):
+        changed = replace(changed, failures=HostFailures(since=context.at))
     if replace(changed, reason=node.reason, changed_at=node.changed_at) == node:
         return Change(state)
     if node.status is NodeStatus.LEFT and changed.status is not NodeStatus.LEFT:

@@ -18,11 +18,11 @@ from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus import timekeeping
 from distroml.consensus.state import ClusterState
 from distroml.consensus.usage import stored_bytes
+from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics
 from distroml.http.metrics.nodes import node_metrics
 from distroml.http.metrics.projects import ProjectJobs, quota_metrics
 from distroml.http.metrics.request_counts import RequestCounts
-from distroml.http.metrics.standing import set_aside
 from distroml.http.metrics.timesheets import node_failures, timesheet_metrics
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services

@@ -1,4 +1,4 @@
-"""Operations: health, readiness, a checkup, Prometheus metrics, the API's own description, problem types."""
+"""Operations: health, readiness, a diagnosis, Prometheus metrics, the API's own description, problem types."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from distroml.http import problems
 from distroml.http.limits import Query
 from distroml.http.services import Services
 from distroml.http.table import Access, Answer, Call, Route, json_response
-from distroml.http.views.checkup import Checkup, checkup
 from distroml.http.views.cluster import HealthView, ReadyView
+from distroml.http.views.diagnosis import Diagnosis, diagnosis
 
 EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -69,11 +69,13 @@ async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
     return json_response(ReadyView(True, services.name, raft.leader, services.state().index))
 
 
-async def get_checkup(call: Call, query: Query) -> web.StreamResponse:
+async def get_diagnosis(call: Call, query: Query) -> web.StreamResponse:
     """What is wrong with the cluster, as far as this node knows. It needs no leader."""
     node = call.services
     facts = (node.state(), node.observed(), node.raft(), node.differing())
-    return json_response(checkup(*facts, name=node.name, now=call.now, caught_up=node.caught_up()))
+    return json_response(
+        diagnosis(*facts, name=node.name, now=call.now, caught_up=node.caught_up())
+    )
 
 
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
@@ -125,13 +127,13 @@ ROUTES = (
     ),
     Route(
         method="GET",
-        path="/api/cluster/checkup",
-        name="getCheckup",
+        path="/api/cluster/diagnosis",
+        name="getDiagnosis",
         summary="What is wrong with the cluster, and what to do",
         tag="operations",
         access=Access.CLUSTER_ADMIN,
-        handler=get_checkup,
-        answers=(Answer(200, "Findings by check", Checkup),),
+        handler=get_diagnosis,
+        answers=(Answer(200, "Findings by check", Diagnosis),),
         probe=True,
         stale_ok=True,
     ),

@@ -253,12 +253,12 @@ def node_views(
 
 
 def _set_aside(node: Node, caller: Caller) -> SetAsideView | None:
-    standing = node.standing
-    is_for_all = ALL_PROJECTS in standing.aside_for
-    projects = [one for one in standing.aside_for if is_for_all or caller.may(Role.READ, one)]
+    failures = node.failures
+    is_for_all = ALL_PROJECTS in failures.aside_for
+    projects = [one for one in failures.aside_for if is_for_all or caller.may(Role.READ, one)]
     if not projects:
         return None
-    failed = (one for one in standing.failed_jobs if standing.is_aside_for(one.project))
+    failed = (one for one in failures.failed_jobs if failures.is_aside_for(one.project))
     jobs = [one.job_id for one in failed if caller.may(Role.READ, one.project)]
     whom = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
     which = f" ({named(jobs)})" if jobs else ""
@@ -312,7 +312,7 @@ def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) ->
     for name, node in sorted(state.nodes.items()):
         seen = _current(node, observed)
         unfit = seen is not None and (seen.report.unfit or seen.report.broken)
-        serves = node.status is NodeStatus.ALIVE and not node.standing.is_aside_for(ALL_PROJECTS)
+        serves = node.status is NodeStatus.ALIVE and not node.failures.is_aside_for(ALL_PROJECTS)
         offered = node.slots if serves and not unfit else 0
         busy = used.get(name, 0)
         total += offered

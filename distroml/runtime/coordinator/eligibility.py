@@ -76,7 +76,7 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
     by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for name, view in views.items():
         causes = _mismatch(needs.selector, view) or list(_missing(needs, view.inventory))
-        if not causes and name not in own and view.node.standing.is_aside_for(needs.project):
+        if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
             causes = ["set aside: {} ('distroml nodes' says why)"]
         for cause in causes:
             by_cause[cause].append(name)

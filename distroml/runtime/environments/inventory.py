@@ -28,7 +28,7 @@ _OTHER_DRIVERS: Final = ("dev/kfd", "dev/dxg", "dev/nvgpu", "dev/nvhost-gpu")
 """ROCm, WSL and Jetson, whose files do not tell how many GPUs there are."""
 
 
-class Stocktaker:
+class InventoryCache:
     """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it does not look."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Stocktaker:
         self._idle_at: int | None = None
         """The log index of the last look, if no job waited then."""
 
-    def inventory(self) -> Inventory:
+    def current(self) -> Inventory:
         state = self._state()
         if state.index != self._idle_at and (now_s := self._monotonic()) >= self._next_s:
             waits = not WAITING.isdisjoint([job.status for job in state.jobs.values()])

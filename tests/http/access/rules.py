@@ -140,7 +140,7 @@ removeVoter                401      403  403    403   403  200
 getBackup                  401      403  403    403   403  200
 noteBackup                 401      403  403    403   403  204
 
-getCheckup                 401      403  403    403   403  200
+getDiagnosis               401      403  403    403   403  200
 getPrometheus              401      200  200    200   200  200
 getHealth                  200      200  200    200   200  200
 getReady                   200      200  200    200   200  200

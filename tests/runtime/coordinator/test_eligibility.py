@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from distroml import dataset_tasks
 from distroml.datasets import DatasetVersion, Extent, Lanes, PinnedDataset
 from distroml.model import JobStatus
+from distroml.model.host_failures import HostFailures
 from distroml.model.inventory import EXTRAS, UV, Inventory
-from distroml.model.standing import Standing
 from distroml.reports import WorkerFact
 from distroml.runtime.coordinator.needs import needs_of
 from distroml.spec import Checkpointing, Resources
@@ -107,7 +107,7 @@ def test_a_drain_moves_no_rank_to_a_node_that_does_not_suit_it(ranks: str) -> No
 def test_a_host_is_set_aside_for_some_projects(aside_for: str, place: str) -> None:
     scene = Kinds(a=FULL, b=FULL)
     nodes = scene.log.state.nodes
-    nodes["a"] = replace(nodes["a"], standing=Standing(aside_for=(aside_for,)))
+    nodes["a"] = replace(nodes["a"], failures=HostFailures(aside_for=(aside_for,)))
     scene.submitted(workers=1).step()
     assert scene.places() == (place, "")
 
@@ -134,6 +134,6 @@ def test_datasets_need_the_packages_of_their_store_and_format() -> None:
 def test_a_node_that_does_not_suit_a_job_is_not_also_named_as_set_aside() -> None:
     scene = Kinds(a=BARE)
     nodes = scene.log.state.nodes
-    nodes["a"] = replace(nodes["a"], standing=Standing(aside_for=("*",)))
+    nodes["a"] = replace(nodes["a"], failures=HostFailures(aside_for=("*",)))
     scene.submitted(**A100).step()
     assert why_waiting(scene)["job-1"].endswith("does not match a (no label gpu)")

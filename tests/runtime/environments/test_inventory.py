@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from distroml.runtime.environments.inventory import LOOK_S, Stocktaker, count_gpus
+from distroml.runtime.environments.inventory import LOOK_S, InventoryCache, count_gpus
 from tests.builders import Log, node, submit
 
 
@@ -19,19 +19,19 @@ def test_it_names_secrets_by_project_and_looks_again_only_when_jobs_may_need_the
     (tmp_path / "projects/vision/hf-token").write_text("hush")
     log, now = Log(), [0.0]
     log.ok(node("a"))
-    taker = Stocktaker({}, tmp_path, lambda: log.state, monotonic=lambda: now[0])
-    has = taker.inventory()
+    cache = InventoryCache({}, tmp_path, lambda: log.state, monotonic=lambda: now[0])
+    has = cache.current()
     assert has.secrets == {"default": ("KEY",), "vision": ("hf-token",)}
     assert not has.lacks_secret("vision", "HF_TOKEN")
     assert has.lacks_secret("default", "HF_TOKEN")
     assert b"hush" not in msgspec.json.encode(has)
     now[0] += LOOK_S
-    assert taker.inventory() is has
+    assert cache.current() is has
     log.ok(submit())
-    assert taker.inventory().lacks_secret("default", "LATE")
+    assert cache.current().lacks_secret("default", "LATE")
     (tmp_path / "LATE").write_text("hush")
     now[0] += LOOK_S
-    assert not taker.inventory().lacks_secret("default", "LATE")
+    assert not cache.current().lacks_secret("default", "LATE")
 
 
 @pytest.mark.parametrize(

@@ -18,9 +18,9 @@ from distroml.accounts import ALL_PROJECTS
 from distroml.consensus.handlers.change import Change, Context, new_event
 from distroml.consensus.state import ClusterState
 from distroml.model import ENDURANCE_S, Job, JobStatus, NodeStatus
-from distroml.model.standing import FailedJob, Standing, host_faults
+from distroml.model.host_failures import FailedJob, HostFailures, host_faults
 
-STANDING_LEVEL: Final = 10
+HOST_FAILURES_LEVEL: Final = 10
 JOBS: Final = 3
 """So many different jobs set a host aside."""
 JOBS_OF_OTHERS: Final = 2
@@ -44,14 +44,14 @@ _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 def after_completion(change: Change, context: Context, job: Job) -> Change:
     """A job that completes speaks for the nodes that it ended on, and against others on which it failed."""
-    if change.state.level < STANDING_LEVEL:
+    if change.state.level < HOST_FAILURES_LEVEL:
         return change
     used = _nodes_of(job)
     for name in sorted(used & change.state.nodes.keys()):
-        standing = change.state.nodes[name].standing
-        if standing.failed_jobs and not standing.is_aside_for(job.project):
-            rest = tuple(one for one in standing.failed_jobs if one.project != job.project)
-            change = _with_standing(change, name, replace(standing, failed_jobs=rest))
+        failures = change.state.nodes[name].failures
+        if failures.failed_jobs and not failures.is_aside_for(job.project):
+            rest = tuple(one for one in failures.failed_jobs if one.project != job.project)
+            change = _with_failures(change, name, replace(failures, failed_jobs=rest))
     failed_at = {name: one.decided_at for name, one in host_faults(job.incidents)}
     for name in sorted(failed_at.keys() - used):
         failed = FailedJob(failed_at[name], job.job_id, job.project)
@@ -62,7 +62,7 @@ def after_completion(change: Change, context: Context, job: Job) -> Change:
 def after_failure(change: Change, context: Context, job_id: str) -> Change:
     """Jobs may run for weeks, so a new failure on a host also asks those that have left it and still run."""
     state = change.state
-    if state.level < STANDING_LEVEL or job_id not in state.jobs:
+    if state.level < HOST_FAILURES_LEVEL or job_id not in state.jobs:
         return change
     incidents = state.jobs[job_id].incidents
     faults = host_faults(incidents[-2:])
@@ -137,9 +137,9 @@ def _nodes_of(job: Job) -> set[str]:
 
 def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJob]) -> Change:
     node = change.state.nodes.get(name)
-    if node is None or ALL_PROJECTS in node.standing.aside_for:
+    if node is None or ALL_PROJECTS in node.failures.aside_for:
         return change
-    before = node.standing
+    before = node.failures
     since = max(before.since, context.at - REMEMBERED_S)
     failed = _newest([one for one in (*before.failed_jobs, *more) if one.at > since])
     counts = Counter(one.project for one in failed)
@@ -153,9 +153,9 @@ def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJo
     is_common = len(failed) >= JOBS and of_others >= JOBS_OF_OTHERS
     if is_common and _can_spare(change.state, name, ALL_PROJECTS):
         aside_for = {ALL_PROJECTS}
-    standing = replace(before, failed_jobs=failed, aside_for=tuple(sorted(aside_for)))
-    change = _with_standing(change, name, standing)
-    if standing.aside_for == before.aside_for:
+    failures = replace(before, failed_jobs=failed, aside_for=tuple(sorted(aside_for)))
+    change = _with_failures(change, name, failures)
+    if failures.aside_for == before.aside_for:
         return change
     reason = "set aside, since different jobs failed there and not on other nodes"
     event = new_event(context, "node", node=name, status=node.status.value, reason=reason)
@@ -184,10 +184,10 @@ def _can_spare(state: ClusterState, name: str, project: str) -> bool:
     limit = max(1, (len(others) + 1) // ONE_IN) if others else 0
     losers = {project}
     if project == ALL_PROJECTS:
-        losers.update(one for node in others for one in node.standing.aside_for)
-    return all(sum(node.standing.is_aside_for(one) for node in others) < limit for one in losers)
+        losers.update(one for node in others for one in node.failures.aside_for)
+    return all(sum(node.failures.is_aside_for(one) for node in others) < limit for one in losers)
 
 
-def _with_standing(change: Change, name: str, standing: Standing) -> Change:
-    nodes = change.state.nodes | {name: replace(change.state.nodes[name], standing=standing)}
+def _with_failures(change: Change, name: str, failures: HostFailures) -> Change:
+    nodes = change.state.nodes | {name: replace(change.state.nodes[name], failures=failures)}
     return replace(change, state=replace(change.state, nodes=nodes))

@@ -22,7 +22,7 @@ class FailedJob(Struct, frozen=True, gc=False, array_like=True):
     project: str
 
 
-class Standing(Struct, frozen=True, gc=False, kw_only=True):
+class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
     """Of a node; it outlasts restarts, until ``drain --undo``."""
 
     failed_jobs: tuple[FailedJob, ...] = ()

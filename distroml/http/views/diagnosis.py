@@ -39,7 +39,7 @@ class Finding(Struct, frozen=True):
     advice: str = ""
 
 
-class Checkup(Struct, frozen=True, kw_only=True):
+class Diagnosis(Struct, frozen=True, kw_only=True):
     """The cluster as the answering node knows it, also without a leader."""
 
     self: str
@@ -64,7 +64,7 @@ class _Facts(Struct, frozen=True, kw_only=True):
     conditions: dict[str, Condition]
 
 
-def checkup(
+def diagnosis(
     state: ClusterState,
     observed: Mapping[str, ObservedNode],
     raft: RaftView,
@@ -73,7 +73,7 @@ def checkup(
     name: str,
     now: float,
     caught_up: bool = True,
-) -> Checkup:
+) -> Diagnosis:
     """Run all checks. Reports decide who runs: without a leader, the statuses in the state are out of date."""
     heard = {
         node: seen
@@ -90,7 +90,7 @@ def checkup(
         heard=heard,
         conditions={node: c for node, seen in heard.items() if (c := seen.report.condition)},
     )
-    return Checkup(
+    return Diagnosis(
         self=name,
         leader=raft.leader,
         urls={n: one.http for n, one in state.nodes.items() if one.status is not NodeStatus.LEFT},
@@ -160,7 +160,7 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
                 yield Finding("warning", name, problem, "Start it, unless it is gone for good.")
         elif node.drained:
             yield Finding("note", name, "it is drained", f"When it is to get ranks again: {undo}.")
-        if projects := node.standing.aside_for:
+        if projects := node.failures.aside_for:
             whose = "all jobs" if ALL_PROJECTS in projects else f"the jobs of {', '.join(projects)}"
             yield Finding(
                 "warning",

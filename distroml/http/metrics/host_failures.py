@@ -15,5 +15,5 @@ def set_aside(state: ClusterState) -> Metric:
         labels=("node",),
     )
     for name, node in sorted(state.nodes.items()):
-        gauge.add_metric((name,), float(bool(node.standing.aside_for)))
+        gauge.add_metric((name,), float(bool(node.failures.aside_for)))
     return gauge

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from distroml import levels
 from distroml.client import AsyncClient
-from distroml.http.views.checkup import checkup
+from distroml.http.views.diagnosis import diagnosis
 from distroml.model import NodeStatus
 from distroml.model.backups import LastBackup
-from distroml.model.standing import Standing
+from distroml.model.host_failures import HostFailures
 from distroml.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
 from tests.fake_nodes import fake_nodes, says
 from tests.http.node import MemoryNode, Observed, Raft, served
@@ -81,7 +81,7 @@ def found(*harms: Harm) -> list[str]:
     for harm in harms:
         harm(node)
     facts = node.state(), node.observed(), node.raft(), node.differs
-    result = checkup(*facts, name="a", now=NOW, caught_up=node.caught_up())
+    result = diagnosis(*facts, name="a", now=NOW, caught_up=node.caught_up())
     findings = [(check, one) for check, some in result.checks.items() for one in some]
     serious = [(check, one) for check, one in findings if one.severity != "note"]
     assert all(one.advice for _, one in serious)
@@ -97,7 +97,10 @@ def found(*harms: Harm) -> list[str]:
         (raft(voters=("a", "b")), "warning voters None: 2 voters survive no more failures than 1"),
         (lambda node: node.differs.update(b=7), "error voters b: its state differs"),
         (seen("d", connected=False), "warning nodes d: this learner is down"),
-        (registered("d", standing=Standing(aside_for=("*",))), "warning nodes d: it is set aside"),
+        (
+            registered("d", failures=HostFailures(aside_for=("*",))),
+            "warning nodes d: it is set aside",
+        ),
         (reports("d", unfit="no torch"), "error nodes d: it cannot start workers: no torch"),
         (finds("b", unlinked=("c", "gone")), "error links b: it has no link with c"),
         (reports("b", reach=Reach(apart=("c",))), "warning links b: its ranks cannot connect"),
@@ -187,7 +190,7 @@ async def test_a_node_that_runs_unheard_is_asked_itself_and_gets_no_token() -> N
     assert (answer["seen_from"], answer["errors"], tokens) == ("a", 2, [None])
 
 
-async def test_a_node_without_a_checkup_still_tells_its_health() -> None:
+async def test_a_node_without_a_diagnosis_still_tells_its_health() -> None:
     async def older(request: Any) -> Any:
         missing = says({"type": "/problems/not-found", "detail": "No such route."}, 404)
         return await (health("a", "no leader") if request.path == "/health" else missing)(request)

@@ -67,7 +67,7 @@ class Hosts:
 
     def aside(self) -> dict[str, tuple[str, ...]]:
         nodes = self.log.state.nodes.values()
-        return {one.name: one.standing.aside_for for one in nodes if one.standing.aside_for}
+        return {one.name: one.failures.aside_for for one in nodes if one.failures.aside_for}
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_it_lasts_through_a_restart_until_it_is_undone_and_then_counts_anew() ->
     assert hosts.aside() == {"a": ("p",)}
     hosts.do(drain("a", undo=True, incarnation=2))
     assert hosts.aside() == {}
-    assert hosts.log.state.nodes["a"].standing.failed_jobs == ()
+    assert hosts.log.state.nodes["a"].failures.failed_jobs == ()
 
 
 def test_what_says_nothing_about_a_host_does_not_count() -> None:
