@@ -187,7 +187,7 @@ class HistoryQueries:
             named = {name: list(columns.values()) for name, columns in index.columns.items()}
             complete = index.complete
         for key, head in sorted(self._metric_streams(job_id), key=lambda item: item[0].rank):
-            if key.rank == ranks[0] or not head:
+            if key.rank in ranks[:1] or not head:
                 continue
             for raw in self._store.read(key, head - 1):
                 for column_name, column in _columns_of(key, raw):

@@ -40,6 +40,10 @@ MAX_FETCHING = 4096
 _log = logging.getLogger(__name__)
 
 
+class _Deleted(Exception):
+    """A peer has had the file, and has it no more."""
+
+
 class NoGoodCopy(StoreError):
     """No node that can be reached has the file whole.
 
@@ -208,9 +212,12 @@ class Fetcher:
         for peer in [*there]:
             try:
                 await self._from(peer, arriving, staged)
-            except Differs as error:
-                self._on_broken(peer, arriving.file, error)
-                problems.append(f"'{peer}' has a broken copy: {error}")
+            except (Differs, _Deleted) as error:
+                if isinstance(error, Differs):
+                    self._on_broken(peer, arriving.file, error)
+                    problems.append(f"'{peer}' has a broken copy: {error}")
+                else:
+                    problems.append(f"'{peer}' does not have it any more")
                 there.remove(peer)
                 without.add(peer)
                 arriving.rewind()
@@ -247,6 +254,8 @@ class Fetcher:
 
     async def _part(self, peer: str, path: str, offset: int, length: int) -> bytes:
         part = await self._exchange.read(peer, path, offset, length)
+        if part.size_bytes == ABSENT:
+            raise _Deleted
         if len(part.data) != length:
             raise Differs(f"it ends after {offset + len(part.data)} bytes")
         return part.data

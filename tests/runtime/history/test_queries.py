@@ -234,3 +234,10 @@ async def test_pages_continue_where_the_last_one_ended(store: HistoryStore) -> N
 
 def test_odd_lines_can_be_stored() -> None:
     assert decode_log(encode_log(0, "caf\udce9")).line == "caf?"
+
+
+async def test_a_job_whose_first_metrics_wait_for_the_disk_has_none_yet(
+    store: HistoryStore,
+) -> None:
+    store.append(key(0, 1, "metrics"), 0, [metric(1, loss=1.0)])
+    assert await HistoryQueries(store).latest_metrics(JOB) == ({}, True)

@@ -595,3 +595,13 @@ async def test_a_message_that_asks_for_another_kind_of_file_is_refused(tmp_path:
         bad = Keep(1, File("job-1/run-1/notes.txt", "0" * 64, 5), ("a",))
         world.network.links["b"].handler("a", exchange.wire.encode(bad))  # type: ignore[misc]
         assert world.nodes["b"].counts["messages_malformed"] == 1
+
+
+async def test_a_copy_that_was_deleted_meanwhile_is_not_broken(tmp_path: Path) -> None:
+    async with World(tmp_path, "ab") as world:
+        _, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
+        await asyncio.to_thread((tmp_path / "a" / shard.path).unlink)
+        async with within():
+            with pytest.raises(NoGoodCopy, match="'a' does not have it any more"):
+                await world.nodes["b"]._fetcher.fetch(shard, ["a"])
+        assert world.nodes["b"].counts["broken"] == 0
