@@ -50,7 +50,7 @@ class Header(Struct, frozen=True, kw_only=True):
     at: float
     index: int
     term: int
-    epoch: int
+    timeline: int
     jobs: int
     with_files: bool
 

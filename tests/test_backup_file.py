@@ -25,7 +25,7 @@ def archive(
 ) -> bytes:
     state = state or ClusterState(level=levels.NEWEST)
     fields = {"level": state.level, "version": "1.0", "cluster_id": "distroml", "node": "a"}
-    fields |= {"at": 1e9, "index": state.index, "term": 1, "epoch": 0, "jobs": len(state.jobs)}
+    fields |= {"at": 1e9, "index": state.index, "term": 1, "timeline": 0, "jobs": len(state.jobs)}
     header = Header(**fields | {"with_files": bool(files)} | changed)
     writer = Writer(header.at, io.BytesIO())
     members = {HEADER: as_json(header), STATE: encode_state(state), **files}

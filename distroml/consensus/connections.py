@@ -64,7 +64,7 @@ _TOLD: Final = {
     "cluster": "it is of another cluster",
     "unknown_peer": "it does not have this node among its peers",
     "other_voters": "it was given other voters in --peers than this node",
-    "other_epoch": "one of the two has the log of a cluster that was restored or revived since",
+    "other_timeline": "one of the two has the log of a cluster that was restored or revived since",
     "name_taken": "there is already another node with this node's name",
     "too_many_learners": "it has as many learners as it takes",
     "learner_address": "it cannot use the address that this learner gave",
@@ -101,7 +101,7 @@ class Owner(Protocol):
         """Why this hello is refused, as a counter's name, or None."""
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
-        """Take what an authenticated peer says of its log. False: it is of another epoch."""
+        """Take what an authenticated peer says of its log. False: it is of another timeline."""
 
     def established_inbound(self, connection: Inbound) -> None: ...
     def closed_inbound(self, connection: Inbound) -> None: ...
@@ -333,9 +333,9 @@ class Outbound(_Connection):
         self.version = welcome.version
         self.say(Confirm(secrets.dialer_proof))
         self._establish(MAX_HANDSHAKE_BYTES, secrets.dialer_tag_key, secrets.acceptor_tag_key)
-        # Only after the confirmation, without which a peer of an earlier epoch would not believe the hello.
+        # Only after the confirmation, without which a peer of an earlier timeline would not believe the hello.
         if not self.owner.hear(self.peer, welcome.membership):
-            self.refuse("other_epoch", f"{self.other} is of another epoch")
+            self.refuse("other_timeline", f"{self.other} is of another timeline")
         elif not self.ready.done():
             self.ready.set_result(True)
 
@@ -456,10 +456,10 @@ class Inbound(_Connection):
             self.owner.established_inbound(self)
 
     def _hear(self, membership: Membership | None) -> bool:
-        same_epoch = self.owner.hear(self.peer, membership)
-        if not same_epoch:
-            self.refuse("other_epoch", f"{self.other} is of another epoch")
-        return same_epoch
+        same_timeline = self.owner.hear(self.peer, membership)
+        if not same_timeline:
+            self.refuse("other_timeline", f"{self.other} is of another timeline")
+        return same_timeline
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)

@@ -33,10 +33,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
     voters: Annotated[tuple[Voter, ...], msgspec.Meta(max_length=MAX_VOTERS)] = ()
     term: _Number = 0
     index: _Number = 0
-    epoch: _Number = 0
-    """Grows when the cluster is founded anew from its own state (`refounding`). Logs of two epochs never meet."""
+    timeline: _Number = 0
+    """Grows when the cluster is founded anew from its own state (`refounding`). Logs of two timelines never meet."""
     revived: bool = False
-    """Voters of the epoch before may still run, and have to be told."""
+    """Voters of the timeline before may still run, and have to be told."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -44,7 +44,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
     def order(self) -> tuple[int, int, int]:
         """Greater for a newer one."""
-        return self.epoch, self.term, self.index
+        return self.timeline, self.term, self.index
 
     def is_newer_than(self, other: Membership) -> bool:
         return self.order() > other.order()

@@ -6,7 +6,7 @@ newest connection per peer and lane counts, so frames of an old one are never de
 is bounded: frames, queues, handshakes, reconnect attempts per second.
 
 The peers are those that the flags name, and learners that dial. Once the voters have changed, nodes tell each other the
-membership in their logs, and dial the voters of all these (`roster`).
+membership in their logs, and dial the voters of all these (`address_book`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from distroml import levels
+from distroml.consensus.address_book import AddressBook
 from distroml.consensus.authentication import LinkSecurity
 from distroml.consensus.connections import Inbound, Outbound
 from distroml.consensus.frames import (
@@ -38,7 +39,6 @@ from distroml.consensus.frames import (
 )
 from distroml.consensus.learner_table import LearnerTable
 from distroml.consensus.membership import FOUNDERS, Membership, Voter
-from distroml.consensus.roster import Roster
 
 __all__ = ["Address", "Channel", "Lane", "LinkLimits", "LinkSecurity", "PeerLinks"]
 
@@ -72,7 +72,7 @@ class PeerLinks:
         self.incarnation = incarnation
         self.cluster_id = cluster_id
         self.listen = listen
-        self._roster = Roster(name, peers, advertise)
+        self._book = AddressBook(name, peers, advertise)
         self.peers = {peer: address for peer, address in peers.items() if peer != name}
         """Those that are dialed."""
         self._membership_handlers: list[MembershipHandler] = []
@@ -111,29 +111,29 @@ class PeerLinks:
         self._link_handlers.append(handler)
 
     def on_membership(self, handler: MembershipHandler) -> None:
-        """`handler(peer, membership)` is called with what an authenticated peer says of its log, also of another epoch."""
+        """`handler(peer, membership)` is called with what an authenticated peer says of its log, also of another timeline."""
         self._membership_handlers.append(handler)
 
     @property
     def membership(self) -> Membership | None:
-        return self._roster.own
+        return self._book.own
 
     def follow(self, membership: Membership | None) -> None:
         """This node's log has this membership now: tell the peers, and dial its voters."""
         if membership == self.membership:
             return
-        self._roster.own = membership
+        self._book.own = membership
         for (_, lane), outbound in self._outbound.items():
             if lane is Lane.CONTROL:
                 self._tell_membership(outbound)
-        self._drop_other_epochs()
+        self._drop_other_timelines()
         self._update_peers()
 
     def voter(self, name: str) -> Voter:
         """This node or a peer, as a membership would list it."""
-        own = self._roster.advertise
+        own = self._book.advertise
         advertised = own if name == self.name else self.learners.addresses.get(name)
-        return self._roster.voter(name, advertised, self.peers.get(name))
+        return self._book.voter(name, advertised, self.peers.get(name))
 
     def connected(self, peer: str) -> bool:
         return peer in self._up
@@ -231,27 +231,27 @@ class PeerLinks:
     # ------------------------------------------------------------------ memberships
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
-        roster = self._roster
+        book = self._book
         if membership is None:
-            roster.heard.pop(peer, None)
+            book.heard.pop(peer, None)
             return True
         for handler in self._membership_handlers:
             handler(peer, membership)
-        if membership.epoch != roster.epoch and roster.own is not None:
+        if membership.timeline != book.timeline and book.own is not None:
             return False
-        before, roster.heard[peer] = roster.heard.get(peer, FOUNDERS), membership
-        if membership != before or membership.epoch != roster.epoch:
-            self._drop_other_epochs()
+        before, book.heard[peer] = book.heard.get(peer, FOUNDERS), membership
+        if membership != before or membership.timeline != book.timeline:
+            self._drop_other_timelines()
             self._update_peers()
-        return peer in roster.heard
+        return peer in book.heard
 
     def _tell_membership(self, outbound: Outbound) -> None:
         if outbound.version >= 4:
             outbound.say(Members(self.membership))
 
-    def _drop_other_epochs(self) -> None:
-        epoch, heard = self._roster.epoch, self._roster.heard
-        for peer in [peer for peer, one in heard.items() if one.epoch != epoch]:
+    def _drop_other_timelines(self) -> None:
+        timeline, heard = self._book.timeline, self._book.heard
+        for peer in [peer for peer, one in heard.items() if one.timeline != timeline]:
             del heard[peer]
             for table in (self._inbound, self._outbound):
                 for connection in filter(None, (table.get((peer, lane)) for lane in Lane)):
@@ -260,7 +260,7 @@ class PeerLinks:
     def _update_peers(self) -> None:
         dialing_in = {peer for peer, _ in self._inbound}
         wanted = {name: at for name, at in self.peers.items() if name in dialing_in}
-        wanted |= self._roster.to_dial(dialing_in, self._up)
+        wanted |= self._book.to_dial(dialing_in, self._up)
         wanted |= self.learners.addresses
         wanted.pop(self.name, None)
         for peer in sorted(self.peers.keys() - wanted.keys()):
@@ -285,7 +285,7 @@ class PeerLinks:
                 inbound.abort()
         self._warned = {key: told for key, told in self._warned.items() if key[1] != peer}
         self._known_levels.pop(peer, None)
-        self._roster.heard.pop(peer, None)
+        self._book.heard.pop(peer, None)
         del self.peers[peer]
 
     # ------------------------------------------------------------------ dialing
@@ -332,7 +332,7 @@ class PeerLinks:
         """One attempt: an established connection, or None."""
         self._epoch += 1
         address = self.peers[peer]
-        at = self._roster.address_for(peer)
+        at = self._book.address_for(peer)
         hello = Hello(
             version=OLDEST_VERSION,
             cluster_id=self.cluster_id,
@@ -379,7 +379,7 @@ class PeerLinks:
 
     def _refusal(self, hello: Hello) -> str | None:
         theirs = hello.membership or FOUNDERS
-        has_changed = bool(theirs.voters or self._roster.newest.voters)
+        has_changed = bool(theirs.voters or self._book.newest.voters)
         lasting = {peer for peer in self.peers if peer not in self.learners}
         if has_changed and hello.learner_at:
             # The flags say nothing of roles any more: whoever gives an address may come, unless its name is in use.
@@ -391,7 +391,7 @@ class PeerLinks:
             ):
                 lasting.discard(hello.name)
         elif has_changed:
-            lasting = {*self.peers, *self._roster.known_with(theirs)}
+            lasting = {*self.peers, *self._book.known_with(theirs)}
         reason = hello_refusal(
             hello,
             name=self.name,
@@ -402,7 +402,7 @@ class PeerLinks:
         )
         if reason is not None or not hello.learner_at:
             return reason
-        if self._roster.advertise and not has_changed:
+        if self._book.advertise and not has_changed:
             return "unknown_peer"
         return self.learners.refusal(hello)
 
@@ -433,7 +433,7 @@ class PeerLinks:
         if hello.learner_at:
             self._take_in(hello)
         elif hello.name not in self.peers:
-            self._dial_at(hello.name, self._roster.known_with(hello.membership)[hello.name])
+            self._dial_at(hello.name, self._book.known_with(hello.membership)[hello.name])
         self._known_levels[hello.name] = hello.level
         key = (connection.peer, connection.lane)
         older = self._inbound.get(key)

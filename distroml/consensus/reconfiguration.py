@@ -84,10 +84,10 @@ class Reconfiguration(Replication):
 
     def hear(self, peer: str, membership: Membership) -> None:
         """Take the membership that a peer's log has. Raises Diverged if it shows that this node's log is obsolete."""
-        if membership.epoch != self.membership.epoch and not self.log.blank:
+        if membership.timeline != self.membership.timeline and not self.log.blank:
             # A backup may have been restored for a drill, beside this cluster: not every node of it speaks for this one.
             is_meant = membership.revived or self.may_lead(peer)
-            if membership.epoch > self.membership.epoch and is_meant:
+            if membership.timeline > self.membership.timeline and is_meant:
                 raise Diverged(
                     f"Node {peer} shows that the cluster was revived or restored without this node. Its log belongs to "
                     "the cluster as it was before, and must not be used any more."

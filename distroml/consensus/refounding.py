@@ -1,6 +1,6 @@
 """Founds a cluster anew from a state of itself, in the raft directory of a node that does not run.
 
-The new log begins behind a snapshot in which that node is the only voter. It is of a later **epoch**: links refuse nodes of
+The new log begins behind a snapshot in which that node is the only voter. It is of a later **timeline**: links refuse nodes of
 another one, and a node that meets a later one stops for good (`reconfiguration.hear`).
 """
 
@@ -29,7 +29,7 @@ class StoredLog(msgspec.Struct, frozen=True):
     last_index: int
     last_term: int
     known_committed: int
-    epoch: int
+    timeline: int
     voters: tuple[str, ...]
     """Empty on a learner whose log does not show them."""
     membership: Membership
@@ -54,7 +54,7 @@ def read_log(raft_directory: Path, *, cluster_id: str, name: str) -> StoredLog:
         last_index=image.last_index,
         last_term=image.last_term,
         known_committed=max(covered, image.held.get(name, 0)),
-        epoch=membership.epoch,
+        timeline=membership.timeline,
         voters=membership.names or founders,
         membership=membership,
     )
@@ -68,12 +68,12 @@ def refound(
     index: int,
     term: int,
     state: bytes,
-    after_epoch: int,
+    after_timeline: int,
     revived: bool = False,
 ) -> None:
     """Make the directory hold `state` as of entry `index`, or what it held before, whenever we die.
 
-    A log that is there is kept in its subdirectory `before-EPOCH`.
+    A log that is there is kept in its subdirectory `before-TIMELINE`.
 
     Args:
         revived: former voters may still run, so nodes go on dialing all that their flags name.
@@ -82,8 +82,8 @@ def refound(
         StorageCorrupt, StorageInUse, OSError
     """
     # By the clock, so that of two that begin from the same state the later one wins.
-    epoch = max(after_epoch + 1, time.time_ns() // 1000)
-    membership = Membership((Voter(name),), term, index, epoch, revived)
+    timeline = max(after_timeline + 1, time.time_ns() // 1000)
+    membership = Membership((Voter(name),), term, index, timeline, revived)
     snapshot = Snapshot.take(index, term, [name], state, membership)
     image = LogImage([(NO_OP, index, term)], term, None, proven=True)
     replace_storage(raft_directory, Identity(cluster_id, name), RealDisk(), image, snapshot)

@@ -163,7 +163,7 @@ def replace_storage(
     finally:
         storage.close()
     disk.sync_directory(directory.parent)
-    disk.replace(building, directory / f"{_NEXT}{snapshot.membership.epoch}")
+    disk.replace(building, directory / f"{_NEXT}{snapshot.membership.timeline}")
     disk.sync_directory(directory)
     _finish_replacing(directory, disk)
 

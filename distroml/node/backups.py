@@ -80,7 +80,7 @@ class NodeBackups:
             at=time.time(),
             index=state.index,
             term=parts.raft.status().term,
-            epoch=parts.raft.membership.epoch,
+            timeline=parts.raft.membership.timeline,
             jobs=len(state.jobs),
             with_files=with_files,
         )

@@ -40,7 +40,7 @@ def found(
     reason: str,
     as_of: float,
     term: int,
-    epoch: int,
+    timeline: int,
     revived: bool = False,
 ) -> None:
     """Takes effect with its last step, or not at all. The arguments are those of ``successor``, and of the state's log."""
@@ -60,7 +60,7 @@ def found(
         index=state.index,
         term=term + leap_after(now - as_of),
         state=encode_state(state),
-        after_epoch=epoch,
+        after_timeline=timeline,
         revived=revived,
     )
     _log.warning(

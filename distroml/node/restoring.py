@@ -71,7 +71,7 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
         reason=f"the cluster was restored from its backup of {shown(header.at)}",
         as_of=header.at,
         term=header.term,
-        epoch=header.epoch,
+        timeline=header.timeline,
     )
 
 

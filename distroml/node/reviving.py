@@ -1,4 +1,4 @@
-"""``--revive CODE``: makes the survivor of a cluster that lost its majority the only voter of a new epoch. Blocking.
+"""``--revive CODE``: makes the survivor of a cluster that lost its majority the only voter of a new timeline. Blocking.
 
 The code names the day and the end of this node's log. So it is given by somebody who has seen what may be missing, and a flag
 that stays in the node's settings never revives a second time, also not on an old copy of the directory.
@@ -57,7 +57,7 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
         reason=f"the cluster was revived from node {config.name}",
         as_of=log.last_at,
         term=log.last_term,
-        epoch=log.epoch,
+        timeline=log.timeline,
         revived=True,
     )
 

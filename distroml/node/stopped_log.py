@@ -31,7 +31,7 @@ class StoppedLog(Struct, frozen=True, kw_only=True):
     """When its last command was proposed."""
     unconfirmed: int
     """Commands that it does not know to be committed."""
-    epoch: int
+    timeline: int
     voters: tuple[str, ...]
     addresses: dict[str, Address]
     """Of the voters, and of all that the flags name."""
@@ -72,7 +72,7 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         last_term=log.last_term,
         last_at=decode_entry(log.entries[-1][1]).at if log.entries else max(times, default=0.0),
         unconfirmed=sum(index > log.known_committed for index, _ in log.entries),
-        epoch=log.epoch,
+        timeline=log.timeline,
         voters=log.voters or tuple(config.voters),
         addresses=Roster(config.name, config.voters, None).known_with(log.membership),
         fenced=(directory / QUARANTINED).exists(),

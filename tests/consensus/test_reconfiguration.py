@@ -145,7 +145,7 @@ def test_a_stranger_with_the_log_of_a_restored_backup_stops_nobody(
 ) -> None:
     """A host of a drill joins the real cluster afterwards, and still has its directory."""
     node = leader()
-    later = Membership((Voter("drill"),), 1, 3, epoch=7, revived=revived)
+    later = Membership((Voter("drill"),), 1, 3, timeline=7, revived=revived)
     with pytest.raises(Diverged) if stops else contextlib.nullcontext():
         node.raft.hear(peer, later)
     assert not node.raft.is_outdated()

@@ -27,7 +27,7 @@ def revive(directory: Path) -> None:
         index=100,
         term=9,
         state=STATE,
-        after_epoch=0,
+        after_timeline=0,
         revived=True,
     )
 

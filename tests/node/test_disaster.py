@@ -107,7 +107,7 @@ def test_a_code_revives_once_and_no_old_copy_of_the_directory_later(
     config = settings(tmp_path, "--restore", file, "--revive", capsys.readouterr().out.split()[-1])
     recover(config)
     revived = log_of(tmp_path)
-    assert revived.epoch > before.epoch
+    assert revived.timeline > before.timeline
     later = time.time() + 365 * reviving.DAY_S
     monkeypatch.setattr(time, "time", lambda: later)
     recover(config)

@@ -9,7 +9,7 @@ from distroml.consensus.frames import Address
 from distroml.consensus.membership import FOUNDERS, Membership, Voter
 
 
-class Roster:
+class AddressBook:
     """`given` has the addresses in this node's flags; `advertise` is its own if it was started as a learner."""
 
     def __init__(self, name: str, given: Mapping[str, Address], advertise: Address | None) -> None:
@@ -22,11 +22,11 @@ class Roster:
         """What peers last said of theirs."""
 
     @property
-    def epoch(self) -> int:
-        """A node with a blank log belongs to the latest epoch that it has heard of."""
+    def timeline(self) -> int:
+        """A node with a blank log belongs to the latest timeline that it has heard of."""
         if self.own is not None:
-            return self.own.epoch
-        return max((one.epoch for one in self.heard.values()), default=0)
+            return self.own.timeline
+        return max((one.timeline for one in self.heard.values()), default=0)
 
     @property
     def newest(self) -> Membership:
