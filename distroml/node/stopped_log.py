@@ -8,11 +8,11 @@ from msgspec import Struct
 
 from distroml.commands import decode_entry
 from distroml.config.checked import NodeConfig
+from distroml.consensus.address_book import AddressBook
 from distroml.consensus.peers import Address
 from distroml.consensus.raft_types import UnreadableEntry
 from distroml.consensus.refounding import read_log
 from distroml.consensus.replica import Replica
-from distroml.consensus.roster import Roster
 from distroml.consensus.state import ClusterState
 from distroml.consensus.storage import QUARANTINED
 from distroml.errors import ConfigError
@@ -74,6 +74,6 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         unconfirmed=sum(index > log.known_committed for index, _ in log.entries),
         timeline=log.timeline,
         voters=log.voters or tuple(config.voters),
-        addresses=Roster(config.name, config.voters, None).known_with(log.membership),
+        addresses=AddressBook(config.name, config.voters, None).known_with(log.membership),
         fenced=(directory / QUARANTINED).exists(),
     )
