@@ -1251,8 +1251,6 @@ MUTANTS: tuple[Mutant, ...] = (
 )
 
 WITHOUT_MUTANT: dict[str, str] = {
-    "S13": "there is no membership change to take a fix out of: voters are static, the library's calls are refused "
-    "as unknown commands (see the mutant of S14)",
     "P4": "nothing forks and nothing is pickled: the state is encoded in process, and the library's serializer is "
     "never made",
 }

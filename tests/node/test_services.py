@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,7 +13,7 @@ from distroml.node.parts import Parts
 from distroml.node.services import NodeServices
 
 
-def services(proposer: Any, state: ClusterState) -> NodeServices:
+def services(proposer: Any, state: ClusterState, store_dir: Path) -> NodeServices:
     parts = SimpleNamespace(
         proposer=proposer,
         replica=SimpleNamespace(
@@ -26,7 +27,12 @@ def services(proposer: Any, state: ClusterState) -> NodeServices:
         inspection=None,
         blobs=SimpleNamespace(disk=None),
         config=SimpleNamespace(
-            name="a", allowed_hosts=(), settings=NodeSettings(), certificate=None, oidc=None
+            name="a",
+            allowed_hosts=(),
+            settings=NodeSettings(),
+            certificate=None,
+            oidc=None,
+            store_dir=store_dir,
         ),
         heartbeats=SimpleNamespace(take=None),
         incarnation=1,
@@ -34,11 +40,13 @@ def services(proposer: Any, state: ClusterState) -> NodeServices:
     return NodeServices(cast(Parts, parts))
 
 
-def test_a_former_life_with_the_same_number_does_not_say_that_the_log_was_applied() -> None:
+def test_a_former_life_with_the_same_number_does_not_say_that_the_log_was_applied(
+    tmp_path: Path,
+) -> None:
     """A node that lost its directory counts from 1 again, and applies what the log says of its first life."""
     proposer = SimpleNamespace(registered=False)
     former = Node(name="a", incarnation=1, http="", slots=1)
-    node = services(proposer, ClusterState(nodes={"a": former}))
+    node = services(proposer, ClusterState(nodes={"a": former}), tmp_path)
     assert not node.caught_up()
     proposer.registered = True
     assert node.caught_up()

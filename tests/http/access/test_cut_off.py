@@ -19,7 +19,10 @@ ALWAYS = {
     "/metrics",
     "/api/whoami",
     "/api/cluster",
-    *(f"/api/cluster/{noun}" for noun in ("nodes", "leader", "resources", "digest")),
+    *(
+        f"/api/cluster/{noun}"
+        for noun in ("nodes", "leader", "resources", "digest", "voters", "diagnosis")
+    ),
 }
 
 

@@ -142,7 +142,7 @@ def test_whether_it_holds_a_state_is_known_from_when_it_parked(tmp_path: Path) -
 def test_it_is_asked_to_vacate_a_generation_once(tmp_path: Path) -> None:
     local = training(tmp_path)
     for _ in range(2):
-        local.send_vacate(1)
+        local.send_vacate(1, None, 0.0)
     assert local.link is not None
     assert local.link.sent == [control.Vacate(generation=1)]  # type: ignore[attr-defined]
 
