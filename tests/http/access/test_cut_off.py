@@ -48,7 +48,9 @@ async def test_it_shows_the_condition_of_the_cluster_to_known_tokens(tenants: Te
     routes = await answered(tenants)
     assert {(route.method, route.path) for route in routes} == {("GET", path) for path in ALWAYS}
     for route in routes:
-        assert (await tenants.ask(route, "read")).status == 200
+        for_admins = route.access is Access.CLUSTER_ADMIN
+        assert (await tenants.ask(route, "read")).status == (403 if for_admins else 200)
+        assert (await tenants.ask(route, "root")).status == 200
         assert (await tenants.ask(route, "nobody")).status == 401
     assert (await tenants.api.get("/api/session", headers=tenants.headers["read"])).json["caller"]
 
