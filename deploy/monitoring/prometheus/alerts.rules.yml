@@ -86,8 +86,11 @@ groups:
 
       - alert: DistroMLLinkCertificateExpiring
         expr: >-
-          min by (cluster, instance) ({__name__=~"distroml_links(_ca)?_certificate_expiry_timestamp_seconds"})
-          - time() < 14 * 86400
+          min by (cluster, instance) (
+            distroml_links_certificate_expiry_timestamp_seconds < distroml_links_ca_certificate_expiry_timestamp_seconds
+            or distroml_links_ca_certificate_expiry_timestamp_seconds
+            or distroml_links_certificate_expiry_timestamp_seconds
+          ) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: The certificate or CA of the links of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
