@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from distroml.datasets import Extent, FormatName
 from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
 HASH_BYTES: Final = 16
@@ -77,12 +78,16 @@ class Span(Struct, frozen=True, gc=False, array_like=True):
     hash: bytes
 
 
-class Field(Struct, frozen=True, gc=False):
+class Field(Struct, frozen=True, gc=False, omit_defaults=True):
     """One field of the samples."""
 
     name: str
     type: str
     """For people, such as ``int64``, ``string``, ``image`` or ``uint16[2049]``."""
+    detail: ValueType | None = None
+    """The type with its parts, where ``type`` does not say all. Older versions lack it."""
+    is_index: bool = False
+    """The files say that it numbers or names their rows. Like ``detail`` it follows from them, and is not in the digest."""
 
 
 class Finding(Struct, frozen=True, gc=False):
@@ -125,7 +130,8 @@ class Index:
     def digest(self) -> str:
         """Of the files and of how they are read. What is only told to people is no part of it."""
         summary = self.summary
-        content = Summary(format=summary.format, fields=summary.fields, settings=summary.settings)
+        fields = tuple(Field(one.name, one.type) for one in summary.fields)
+        content = Summary(format=summary.format, fields=fields, settings=summary.settings)
         return blake3(_plain(self, content)).hexdigest()
 
     @cached_property
