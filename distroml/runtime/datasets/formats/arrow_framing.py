@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from collections.abc import Iterator
+from functools import partial
 from typing import BinaryIO, Final, NamedTuple
 
 from distroml.runtime.datasets.formats.tally import Broken, read_exactly
@@ -72,8 +74,11 @@ def excerpt(file_bytes: int, tail: bytes, offset: int, data: bytes) -> bytes:
     for at in _entries(tail, _DICTIONARIES):
         struct.pack_into("<Q", footer, at, _number(tail, "Q", at) + tail_moves)
     entries = _entries(tail, _BATCHES)
-    blocks = (_BLOCK.unpack_from(tail, at) for at in entries)
-    here = [block for block in blocks if offset <= block[0] < offset + len(data)]
+    first, last = (
+        bisect_left(entries, border, key=partial(_number, tail, "Q"))
+        for border in (offset, offset + len(data))
+    )
+    here = [_BLOCK.unpack_from(tail, at) for at in entries[first:last]]
     for at, (begin, *sizes) in zip(entries, here, strict=False):
         _BLOCK.pack_into(footer, at, begin - offset + len(head), *sizes)
     struct.pack_into("<I", footer, entries.start - 4, len(here))

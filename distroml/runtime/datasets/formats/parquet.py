@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import io
+import os
+import re
+import threading
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
-from itertools import accumulate, takewhile
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, partial
+from itertools import accumulate
 from typing import Any, BinaryIO
 
 import pyarrow as pa
@@ -14,17 +17,20 @@ import pyarrow.parquet as pq
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import columns, tables
+from distroml.runtime.datasets.formats import columns, int96, tables
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.recent import Recent
 
 _MAGIC = b"PAR1"
 _ENCRYPTED = b"PARE"
 _TAIL_BYTES = 8
-_REMEMBERED_FOOTERS = 64
-_MAX_REMEMBERED_FOOTER_BYTES = 2**20
+_PARQUET_MR = re.compile(r"parquet-mr(?: version (\d{1,9})\.(\d{1,9})\.(\d{1,9}))?")
+_REMEMBERED_FOOTER_BYTES = 2**26
+_LEAST_FOOTER_BYTES = 2**18
+"""What a small one counts for."""
 
 
 class Parquet:
@@ -53,46 +59,96 @@ class Parquet:
         return tables.settled(settings, fields)
 
     def decode(self, chunk: Chunk) -> Rows:
-        is_small = len(chunk.shared) <= _MAX_REMEMBERED_FOOTER_BYTES
-        footer = (_remembered_footer if is_small else _Footer)(chunk.shared)
-        first = bisect_left(footer.first_rows, chunk.detail)
-        data, offset = memoryview(chunk.data), chunk.offset
-        file = footer.open(_Window(lambda a, b: data[a - offset : b - offset], chunk.file_bytes))
-        groups = takewhile(
-            lambda number: footer.end_of(number) <= offset + len(data), footer.groups[first:]
-        )
+        footer = _FOOTERS.parsed(chunk.shared)
+        data, offset, end = memoryview(chunk.data), chunk.offset, chunk.offset + len(chunk.data)
+        first = last = bisect_left(footer.first_rows, chunk.detail)
+        while last < len(footer.groups) and footer.end_of(footer.groups[last]) <= end:
+            last += 1
+        if footer.understates and end < footer.begin_of(last, chunk.file_bytes):
+            raise InvalidDataset(
+                f"{chunk.file} is of an early parquet-mr, and the ends of its row groups were cut off when it was "
+                "registered. Register the files again."
+            )
+        window = _Window(lambda a, b: data[a - offset : b - offset], chunk.file_bytes)
+        file, groups = footer.open(window), footer.groups[first:last]
         # One by one, since pyarrow cannot read several at once where lists or structs hold dictionaries.
-        parts = [file.read_row_group(number, use_threads=False) for number in groups]
-        return tables.rows_of(pa.concat_tables(parts), chunk)
+        table = pa.concat_tables(file.read_row_group(one, use_threads=False) for one in groups)
+        if footer.int96:
+            read = partial(footer.open(window, "us").read_row_group, use_threads=False)
+            table = int96.mended(table, pa.concat_tables(read(one, footer.int96) for one in groups))
+        return tables.rows_of(table, chunk)
 
 
 class _Footer:
     def __init__(self, data: bytes) -> None:
         self._metadata = metadata = pq.read_metadata(pa.BufferReader(_MAGIC + data))
+        self._size_bytes = len(data)
         self.rows = [metadata.row_group(one).num_rows for one in range(metadata.num_row_groups)]
         self.groups = [number for number, count in enumerate(self.rows) if count]
         """The numbers of the row groups that are not empty."""
         self.first_rows = list(accumulate(filter(None, self.rows), initial=0))
+        writer = _PARQUET_MR.match(metadata.created_by or "")
+        self.understates = writer is not None and tuple(map(int, writer.groups("0"))) < (1, 2, 9)
+        """Its writer left the header of a dictionary out of a column's length, so a row group ends where the next begins."""
+
+    @cached_property
+    def int96(self) -> list[int]:
+        """The leaves of the columns that have timestamps of 96 bits, as Spark, Hive and Impala write them."""
+        schema = self._metadata.schema
+        found = [at for at in range(len(schema)) if schema.column(at).physical_type == "INT96"]
+        paths = self.open(_Window(lambda a, b: b"", 0)).column_paths if found else []
+        names = {paths[at][0] for at in found}
+        return [at for at, path in enumerate(paths) if path[0] in names]
+
+    def begin_of(self, place: int, file_bytes: int) -> int:
+        """Of one of ``groups``, or after the last of the footer. Only where ``end_of`` is safe."""
+        if place == len(self.groups):
+            return file_bytes - self._size_bytes
+        return min(begin for begin, _ in self._columns(self.groups[place]))
 
     def end_of(self, number: int) -> int:
         """Only for a row group that was once read: here pyarrow aborts the process over a damaged footer."""
-        row_group = self._metadata.row_group(number)
-        return max(
-            min(filter(None, (one.dictionary_page_offset, one.data_page_offset)), default=0)
-            + int(one.total_compressed_size)
-            for one in map(row_group.column, range(row_group.num_columns))
-        )
+        return max(begin + length for begin, length in self._columns(number))
 
-    def open(self, window: _Window) -> pq.ParquetReader:
+    def _columns(self, number: int) -> Iterator[tuple[int, int]]:
+        row_group = self._metadata.row_group(number)
+        for one in map(row_group.column, range(row_group.num_columns)):
+            begin = min(filter(None, (one.dictionary_page_offset, one.data_page_offset)), default=0)
+            yield begin, one.total_compressed_size
+
+    def open(self, window: _Window, int96_unit: str = "ns") -> pq.ParquetReader:
         # pyarrow's own allocator maps fresh memory for each thread, which takes a fifth more time.
         reader = pq.ParquetReader(memory_pool=pa.system_memory_pool())
         reader.open(
-            window, metadata=self._metadata, pre_buffer=False, page_checksum_verification=True
+            window,
+            metadata=self._metadata,
+            pre_buffer=False,
+            page_checksum_verification=True,
+            coerce_int96_timestamp_unit=int96_unit,
         )
         return reader
 
 
-_remembered_footer = lru_cache(_REMEMBERED_FOOTERS)(_Footer)
+class _Footers:
+    """Those that were used last. A footer grows with its file, so parsing it for each chunk would be quadratic."""
+
+    def __init__(self) -> None:
+        self._forget()
+        os.register_at_fork(after_in_child=self._forget)  # another thread may hold the lock
+
+    def _forget(self) -> None:
+        self._turn = threading.Lock()
+        self._recent = Recent[bytes, _Footer](_REMEMBERED_FOOTER_BYTES)
+
+    def parsed(self, data: bytes) -> _Footer:
+        with self._turn:
+            if (footer := self._recent.get(data)) is None:
+                footer = _Footer(data)
+                self._recent.put(data, footer, max(len(data), _LEAST_FOOTER_BYTES))
+            return footer
+
+
+_FOOTERS = _Footers()
 
 
 class _Window(io.RawIOBase):
@@ -125,14 +181,20 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
         file = footer.open(_Window(tape.read, size_bytes))
     except columns.UNREADABLE as error:
         raise Broken(f"its footer is damaged ({error})") from None
-    for number in footer.groups:
-        tables.count(_row_group(file, number, footer.rows[number]), tally)
+    for place, number in enumerate(footer.groups):
+        table = _row_group(file, number, footer.rows[number])
+        if place and footer.understates:
+            end = max(end, footer.begin_of(place, size_bytes))
+            if end - tape.start >= tally.chunk_bytes:
+                tape.cut(end, tally)
+        tables.count(table, tally)
+        del table  # before the next is read
         before, end = end, footer.end_of(number)
         if not before < end <= offset:
             raise Broken("its row groups overlap, or are out of order")
-        if end - tape.start >= tally.chunk_bytes:
+        if end - tape.start >= tally.chunk_bytes and not footer.understates:
             tape.cut(end, tally)
-    tape.cut(end, tally)
+    tape.cut(offset if footer.understates else end, tally)
 
 
 def _row_group(file: pq.ParquetReader, number: int, rows: int) -> pa.Table:
