@@ -84,7 +84,7 @@ def joined(one: ValueType, other: ValueType, *, is_strict: bool = False) -> Valu
 def _wider(one: str, other: str, is_strict: bool) -> str:
     wider = np.promote_types(one, other).name
     if wider == "float64" and "float" not in one + other:  # uint64 beside a signed integer
-        return "int64"
+        return ANY if is_strict else "int64"
     return ANY if is_strict and "bool" in (one, other) else wider
 
 

@@ -3,34 +3,80 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
+from numpy.typing import NDArray
+
+from distroml.runtime.datasets import value_types
+from distroml.runtime.datasets.fields import type_of
+from distroml.runtime.datasets.reading.member import Member
+from distroml.runtime.datasets.value_types import ValueType
 
 _NUMBERS = (bool, int, float, np.number, np.bool_)
+_INT64_END = 2**63
+
+Dtypes: TypeAlias = "np.dtype[Any] | dict[str, Dtypes] | None"
+"""What a value is stacked as, or each member of it. None: nothing is known; ``object``: it stays a list."""
 
 
-def collate(samples: Sequence[Any]) -> Any:
+def collate(samples: Sequence[Any], dtypes: Dtypes = None) -> Any:
     """Join dicts field by field and tuples part by part. Numbers, and arrays or lists of one shape, are stacked.
 
-    Python's floats become float32. All else stays a list with an item for each sample: text, and values that differ in
-    shape or are missing.
+    Python's floats become float32, and its integers int64 or, if they need it, uint64. All else stays a list with an item
+    for each sample: text, and values that differ in shape, are missing, or fit no type.
     """
     first, kinds = samples[0], set(map(type, samples))
+    if isinstance(dtypes, np.dtype) and dtypes.hasobject:
+        return list(samples)
     if all(issubclass(kind, Mapping) for kind in kinds):
-        return {name: collate(values) for name, values in _fields(samples).items()}
+        known = dtypes if isinstance(dtypes, dict) else {}
+        return {name: collate(some, known.get(name)) for name, some in _fields(samples).items()}
     if kinds == {tuple}:
         return tuple(collate(parts) for parts in zip(*samples, strict=True))
     torch = sys.modules.get("torch")
     if torch and isinstance(first, torch.Tensor):
         is_even = all(getattr(one, "shape", None) == first.shape for one in samples)
         return torch.stack(list(samples)) if is_even else list(samples)
-    if (stacked := _stacked(samples)) is None:
+    if (stacked := _stacked(samples, None if isinstance(dtypes, dict) else dtypes)) is None:
         return list(samples)
     return torch.from_numpy(stacked) if torch else stacked
+
+
+def collate_of(members: Sequence[Member]) -> Callable[[Sequence[Any]], Any]:
+    """For samples as these datasets give them: a field has the same type in every batch."""
+    return partial(collate, dtypes=dtypes_of(members))
+
+
+def dtypes_of(members: Sequence[Member]) -> dict[str, Dtypes]:
+    fields = [one for member in members for one in member.index.summary.fields]
+    types: dict[str, ValueType] = {}
+    for one in fields:
+        types[one.name] = value_types.joined(types.get(one.name, value_types.NULL), type_of(one))
+    dtypes = {name: _dtypes(type, type.is_large) for name, type in types.items()}
+    mixed = (one for one in fields if one.type == "mixed" and type_of(one).name == value_types.ANY)
+    return dtypes | {one.name: np.dtype(object) for one in mixed}
+
+
+def _dtypes(type: ValueType, is_large: bool) -> Dtypes:
+    if type.name == value_types.STRUCT:
+        return {name: _dtypes(part, is_large) for name, part in type.parts}
+    item = type.item
+    if item.name.startswith("decimal") and not value_types.is_whole_decimal(item.name):
+        return np.dtype(np.float32)
+    if item.name not in value_types.NUMBERS:
+        return None
+    if type.name == value_types.ARRAY or item.name == "bool":
+        return np.dtype(item.name)
+    if item.name.startswith("float"):
+        return np.dtype(np.float32)
+    # Few of torch's functions take uint64, so it is only for fields that need it.
+    is_unsigned = item.is_large or (is_large and item.name == "uint64")
+    return np.dtype(np.uint64 if is_unsigned else np.int64)
 
 
 def _fields(samples: Sequence[Mapping[Any, Any]]) -> dict[Any, list[Any]]:
@@ -41,7 +87,7 @@ def _fields(samples: Sequence[Mapping[Any, Any]]) -> dict[Any, list[Any]]:
     return {name: [one.get(name) for one in samples] for name in names}
 
 
-def _stacked(values: Sequence[Any]) -> np.ndarray[Any, Any] | None:
+def _stacked(values: Sequence[Any], dtype: np.dtype[Any] | None) -> NDArray[Any] | None:
     inner = values[0]
     while isinstance(inner, list) and inner:
         inner = inner[0]
@@ -53,6 +99,19 @@ def _stacked(values: Sequence[Any]) -> np.ndarray[Any, Any] | None:
         return None
     if stacked.dtype.kind not in "biufc":
         return None
-    if stacked.dtype == np.float64 and not isinstance(inner, np.ndarray | np.number):
-        return stacked.astype(np.float32)
-    return stacked
+    if dtype is not None and _holds(dtype, stacked):
+        return stacked.astype(dtype, copy=False)
+    if stacked.dtype != np.float64 or isinstance(inner, np.ndarray | np.number):
+        return stacked
+    # numpy makes floats of integers too, where only some of them fit int64.
+    if stacked.max(initial=0) >= _INT64_END:
+        exact = np.array(values, object)
+        if all(isinstance(one, int) for one in exact.flat):
+            return exact.astype(np.uint64) if stacked.min() >= 0 else None
+    return stacked.astype(np.float32)
+
+
+def _holds(dtype: np.dtype[Any], numbers: NDArray[Any]) -> bool:
+    if dtype.kind == "f" or np.can_cast(numbers.dtype, dtype):
+        return True
+    return bool(dtype == np.uint64 and numbers.dtype.kind == "i" and numbers.min(initial=0) >= 0)

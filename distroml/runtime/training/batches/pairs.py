@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,8 @@ from torch.nn import functional
 
 from distroml.errors import InvalidDataset
 from distroml.misspelt import meant
+from distroml.runtime.datasets.fields import is_index
+from distroml.runtime.datasets.reading.collating import dtypes_of
 from distroml.runtime.datasets.reading.dataset import Dataset
 
 Pair = tuple[NDArray[Any], NDArray[Any]]
@@ -27,11 +29,13 @@ class Pairing:
 
     Args:
         side: images are scaled to a square of so many pixels; None: they stay as they are.
+        dtypes: of the fields, which a sample's values do not always show.
     """
 
     inputs: tuple[str, ...] = ()
     targets: str = ""
     side: int | None = None
+    dtypes: Mapping[str, np.dtype[Any]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, options: Mapping[str, Any], side: int | None = None) -> Pairing:
@@ -47,10 +51,18 @@ class Pairing:
         return bool(self.inputs or self.targets)
 
     def settled_by(self, dataset: Dataset) -> Pairing:
-        """With "all but the targets" named once, by the first sample: others may have their fields in another order."""
+        """With the types of its fields, and "all but the targets" named once, by the first sample.
+
+        Others may have their fields in another order. An index of the rows is no input: it often gives the target away.
+        """
+        known = dtypes_of(() if dataset.transforms.functions else dataset.members)
+        dtypes = {name: one for name, one in known.items() if isinstance(one, np.dtype)}
+        typed = replace(self, dtypes=dtypes)
         if self.inputs or not self.targets or not isinstance(first := dataset[0], Mapping):
-            return self
-        return replace(self, inputs=self._fields_of(first)[0])
+            return typed
+        fields = (one for member in dataset.members for one in member.index.summary.fields)
+        indexes = {one.name for one in fields if is_index(one)}
+        return replace(typed, inputs=self._fields_of(first, indexes)[0])
 
     def __call__(self, sample: Mapping[str, Any]) -> Pair:
         """Integers become int64, other numbers float32, an image float32 [3, height, width] from 0 to 1.
@@ -62,23 +74,26 @@ class Pairing:
         """
         inputs, targets = self._fields_of(sample)
         if not targets:
-            tokens = numbers_of(sample, inputs[0], "inputs")
+            tokens = self._numbers(sample, inputs[0], "inputs")
             if len(inputs) > 1 or not is_tokens(tokens):
                 raise InvalidDataset(
                     "Only a row of tokens has targets of its own; name the field to predict in dataset_options.targets. "
                     f"The samples have: {_shown(sample)}."
                 )
             return tokens[:-1], tokens[1:]
-        return self._inputs(sample, inputs), numbers_of(sample, targets, "targets")
+        return self._inputs(sample, inputs), self._numbers(sample, targets, "targets")
 
-    def _fields_of(self, sample: Mapping[str, Any]) -> tuple[tuple[str, ...], str]:
+    def _fields_of(
+        self, sample: Mapping[str, Any], indexes: Container[str] = ()
+    ) -> tuple[tuple[str, ...], str]:
         if self.inputs:
             return self.inputs, self.targets or (LABEL if self.inputs == (IMAGE,) else "")
         if TOKENS in sample:
             return (TOKENS,), self.targets
         if IMAGE in sample:
             return (IMAGE,), self.targets or LABEL
-        if others := self.targets and tuple(name for name in sample if name != self.targets):
+        others = tuple(name for name in sample if name != self.targets and name not in indexes)
+        if self.targets and others:
             return others, self.targets
         raise InvalidDataset(
             "Say what to learn from and what to predict, in dataset_options.inputs and dataset_options.targets. The "
@@ -88,10 +103,27 @@ class Pairing:
     def _inputs(self, sample: Mapping[str, Any], names: tuple[str, ...]) -> NDArray[Any]:
         if len(names) == 1 and _is_image(sample.get(names[0])):
             return self._picture(sample[names[0]])
-        parts = [numbers_of(sample, name, "inputs") for name in names]
+        parts = [self._numbers(sample, name, "inputs") for name in names]
         if len(parts) == 1 and parts[0].ndim:
             return parts[0]
         return np.concatenate([part.ravel() for part in parts], dtype=np.float32)
+
+    def _numbers(self, sample: Mapping[str, Any], name: str, option: str) -> NDArray[Any]:
+        """A field as int64 or float32, or as uint64 where only that holds it."""
+        value = value_of(sample, name, option)
+        try:
+            numbers = np.asarray(value)
+        except ValueError:  # rows of different lengths
+            numbers = np.asarray(None)
+        if numbers.dtype.kind not in "biuf":
+            raise InvalidDataset(
+                f"The field {name!r} does not hold numbers, but {value!r:.60}. Name other fields in "
+                f"dataset_options.{option}, or make numbers of it with dataset_options.transform."
+            )
+        dtype = self.dtypes.get(name, numbers.dtype)
+        if dtype == np.uint64 and not isinstance(value, np.ndarray) and numbers.min(initial=0) >= 0:
+            return np.asarray(value, dtype)
+        return numbers.astype(np.float32 if "f" in (dtype.kind, numbers.dtype.kind) else np.int64)
 
     def _picture(self, image: NDArray[np.uint8]) -> NDArray[np.float32]:
         pixels = np.ascontiguousarray(image.transpose(2, 0, 1), dtype=np.float32) / np.float32(255)
@@ -119,27 +151,12 @@ def value_of(sample: Mapping[str, Any], name: str, option: str) -> Any:
     return sample[name]
 
 
-def numbers_of(sample: Mapping[str, Any], name: str, option: str) -> NDArray[Any]:
-    """A field as int64 or float32."""
-    value = value_of(sample, name, option)
-    try:
-        numbers = np.asarray(value)
-    except ValueError:  # rows of different lengths
-        numbers = np.asarray(None)
-    if numbers.dtype.kind not in "biuf":
-        raise InvalidDataset(
-            f"The field {name!r} does not hold numbers, but {value!r:.60}. Name other fields in dataset_options.{option}, "
-            "or make numbers of it with dataset_options.transform."
-        )
-    return numbers.astype(np.float32 if numbers.dtype.kind == "f" else np.int64)
-
-
 def is_tokens(numbers: NDArray[Any]) -> bool:
     return numbers.dtype.kind == "i" and numbers.ndim == 1 and len(numbers) > 1
 
 
 def stacked(pairs: list[Pair]) -> tuple[torch.Tensor, torch.Tensor]:
-    """One batch. A file may spell a float as a whole number, so a part is float32 unless all of it is integers."""
+    """One batch. A transform may give whole numbers among floats, so a part is float32 unless all of it is integers."""
     parts = [np.stack(part) for part in zip(*pairs, strict=True)]
     inputs, targets = (one.astype(np.float32) if one.dtype == np.float64 else one for one in parts)
     return torch.from_numpy(inputs), torch.from_numpy(targets)
