@@ -11,7 +11,6 @@ import msgspec
 from distroml.errors import DistroMLError, InvalidDataset
 from distroml.runtime.control.data_waits import waited_here_s
 from distroml.runtime.data.order import Schedule
-from distroml.runtime.datasets.reading import collating
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.feed import Feed
 from distroml.runtime.elastic.batches import Batches
@@ -47,7 +46,7 @@ class DatasetBatches(Batches):
                 f"{dataset!r} has fewer samples than batch_size ({schedule.batch_size}), and drop_last leaves them out."
             )
         self._schedule, self._place, self._is_interrupted = schedule, place, is_interrupted
-        self._collate, self._waited = collate or collating.collate, waited
+        self._collate, self._waited = collate or dataset.collate, waited
         self._feed = Feed(dataset, schedule, seed)
         weakref.finalize(self, self._feed.close)
         self._names = " + ".join(one.name for one in dataset.members)

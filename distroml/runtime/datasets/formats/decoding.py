@@ -23,6 +23,7 @@ from distroml.runtime.datasets.formats.interface import (
     Scanned,
 )
 from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.widening import widened
 from distroml.runtime.datasets.index import Index
 
 _PACKED: Final = "packed"
@@ -52,8 +53,8 @@ def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
     format = format_named(summary.format)
     try:
         if _PACKED in whole.note:
-            return _unpacked_rows(format, whole)
-        return format.decode(whole)
+            return widened(_unpacked_rows(format, whole), summary.fields)
+        return widened(format.decode(whole), summary.fields)
     except compression.Damaged as error:
         raise InvalidDataset(f"{whole.file}: {error}.") from None
     # An index need not be trusted, and only the format knows what its notes mean.

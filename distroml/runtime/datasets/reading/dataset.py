@@ -53,6 +53,8 @@ class Dataset:
             [one.index.first_ids[:-1] + self.first_ids[at] for at, one in enumerate(members)]
         )
         """The id of each chunk's first sample."""
+        self.collate: Collate = collating.collate_of(() if transform else members)
+        """Joins samples into a batch, in the types of their fields; a transform may have changed those."""
         self._epoch = 0
         self._access: _RandomAccess | None = None
 
@@ -76,6 +78,7 @@ class Dataset:
         """The same samples, passed through ``transform(sample)`` or ``transform(sample, seed, epoch, id)`` as well."""
         changed = copy.copy(self)
         changed.transforms = Transforms([*self.transforms.functions, transform])
+        changed.collate = collating.collate
         return changed
 
     def set_epoch(self, epoch: int) -> None:
@@ -113,13 +116,13 @@ class Dataset:
             start=start,
             epochs=range(self._epoch, self._epoch + 1) if epochs is None else range(epochs),
             seed=self.seed if seed is None else seed,
-            collate=collate,
+            collate=self.collate if collate is collating.collate else collate,
             workers=workers,
         )
 
     def batch(self, ids: Sequence[int] | Numbers) -> Any:
         """The samples with these ids, joined."""
-        return collating.collate(self.__getitems__(ids))
+        return self.collate(self.__getitems__(ids))
 
     def __len__(self) -> int:
         return int(self.first_ids[-1])

@@ -19,7 +19,6 @@ from distroml.runtime.checkpoint.data_position import (
     DatasetRead,
     NextSample,
 )
-from distroml.runtime.datasets.reading import collating
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.feed import Feed
 from distroml.runtime.training.batches.collated import Collate, difference, join
@@ -58,7 +57,7 @@ class Registered:
     def joined(self, samples: list[Any]) -> Any:
         # A transform may have made pairs already.
         if self.pair is None or not isinstance(samples[0], Mapping):
-            return join(samples, self.collate or collating.collate)
+            return join(samples, self.collate or self.dataset.collate)
         pairs = [self.pair(sample) for sample in samples]
         if self.collate is not None:
             return join(pairs, self.collate)
