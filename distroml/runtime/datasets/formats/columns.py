@@ -7,22 +7,29 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
+from distroml.runtime.datasets.fields import field_of, type_of
 from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.value_types import MAP, STRUCT, ValueType, is_whole_decimal, list_of
 
 UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
 """What pyarrow raises for broken bytes."""
+
+_VARIABLE_TENSOR, _BOOL8 = "arrow.variable_shape_tensor", "arrow.bool8"
 
 Getter = Callable[[int], Any]
 Picture = Callable[[bytes], Any]
@@ -51,11 +58,46 @@ def features_of(schema: pa.Schema) -> dict[str, Any]:
     return features if isinstance(features, dict) else {}
 
 
-def fields_of(schema: pa.Schema) -> tuple[Field, ...]:
-    if twice := {name for name in schema.names if schema.names.count(name) > 1}:
-        raise Broken(f"it has several columns of the name {min(twice)!r}")
-    features = features_of(schema)
-    return tuple(Field(one.name, _named(one.type, features.get(one.name))) for one in schema)
+def fields_of(table: pa.Table, earlier: Sequence[Field] = ()) -> tuple[Field, ...]:
+    """``earlier``: those that the rows before these in the same file had."""
+    schema = table.schema
+    _refuse_twins(schema.names, "columns")
+    features, indexes = features_of(schema), _indexes_of(schema)
+    large = {one.name for one in earlier if type_of(one).is_large}
+    fields = []
+    for one, column in zip(schema, table.columns, strict=True):
+        type = _typed(one.type, features.get(one.name))
+        if one.name in large or _is_large(column):
+            type = msgspec.structs.replace(type, is_large=True)
+        fields.append(field_of(one.name, type, is_index=one.name in indexes))
+    return tuple(fields)
+
+
+def _indexes_of(schema: pa.Schema) -> set[str]:
+    """The columns that pandas reads as the index of its rows."""
+    try:
+        listed = json.loads((schema.metadata or {})[b"pandas"])["index_columns"]
+        return {name for name in listed if isinstance(name, str)}
+    except (LookupError, ValueError, TypeError, RecursionError):
+        return set()
+
+
+def _refuse_twins(names: list[str], what: str) -> None:
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
+        raise Broken(f"it has several {what} of the name {min(twice)!r}")
+
+
+def _is_large(column: pa.ChunkedArray) -> bool:
+    """Whether it has single integers that int64 cannot hold. Those in lists keep their type anyway."""
+    if types.is_struct(column.type):
+        return any(map(_is_large, column.flatten()))
+    if types.is_dictionary(column.type):
+        return any(_is_large(pa.chunked_array([one.dictionary])) for one in column.chunks)
+    if not types.is_uint64(column.type):
+        return False
+    from pyarrow import compute  # takes a tenth of a second, and reading does not need it
+
+    return bool((compute.max(column).as_py() or 0) >= 2**63)
 
 
 class _Batch:
@@ -94,11 +136,8 @@ def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
         return numbers_of(column).item
     if is_text(kind) or is_bytes(kind):
         return _strings(column)
-    if isinstance(kind, pa.FixedShapeTensorType):
-        flat, axes = _getter(column.storage, None, picture), kind.permutation
-        return lambda row: np.array(np.reshape(flat(row), kind.shape).transpose(axes), order="C")
     if isinstance(kind, pa.BaseExtensionType):
-        return _getter(column.storage, feature, picture)
+        return _extended(kind, _getter(column.storage, feature, picture))
     if types.is_dictionary(kind):
         value, place = _getter(column.dictionary, feature, picture), numbers_of(column.indices).item
         return lambda row: value(place(row))
@@ -107,6 +146,28 @@ def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
     if is_list(kind) or types.is_map(kind):
         return _lists(column, feature, picture)
     return _others(column)
+
+
+def _extended(kind: pa.BaseExtensionType, stored: Getter) -> Getter:
+    """Of Arrow's canonical extension types, some mean something else than what they store."""
+    if isinstance(kind, pa.FixedShapeTensorType):
+        shape, axes = kind.shape, kind.permutation
+        return lambda row: _tensor(stored(row), shape, axes)
+    if kind.extension_name == _VARIABLE_TENSOR:
+        # pyarrow has no class for it, and tells the permutation only in its text.
+        told = re.search(r"permutation=(\[[\d,]+])", str(kind))
+        order = json.loads(told[1]) if told else None
+        return lambda row: _tensor((one := stored(row))["data"], one["shape"], order)
+    return (lambda row: bool(stored(row))) if kind.extension_name == _BOOL8 else stored
+
+
+def _tensor(flat: Any, shape: Sequence[int], axes: list[int] | None) -> Any:
+    """``shape`` is as it is stored. One that holds a null is lists."""
+    if flat is None or shape is None or None in list(shape):
+        raise Broken("its tensor lacks its values or its shape")
+    tensor = np.reshape(flat, shape)
+    tensor = np.array(tensor.transpose(axes), order="C") if axes else tensor
+    return tensor.tolist() if isinstance(flat, list) else tensor
 
 
 def _strings(column: pa.Array) -> Getter:
@@ -153,6 +214,8 @@ def _structs(column: pa.Array, feature: Any, picture: Picture) -> Getter:
 
 def _lists(column: pa.Array, feature: Any, picture: Picture) -> Getter:
     values, bounds = column.values, list_bounds(column)
+    if types.is_dictionary(values.type) and _is_number(values.type.value_type):
+        values = values.dictionary_decode()
     if _is_number(values.type) and not values.null_count:
         numbers, lengths = numbers_of(values), np.diff(bounds)
         if len(lengths) and lengths.min() == lengths.max():
@@ -188,16 +251,17 @@ def _stacked(parts: list[Any]) -> Any:
 
 def _mapping(pairs: list[tuple[Any, ...]]) -> Any:
     try:
-        return dict(pairs)
+        return found if len(found := dict(pairs)) == len(pairs) else pairs
     except TypeError:  # keys that are lists or structs
         return pairs
 
 
 def _others(column: pa.Array) -> Getter:
-    """Times and decimals become what batches can hold: ISO 8601, seconds, floats."""
+    """Times and decimals become what batches can hold: ISO 8601, seconds, numbers."""
     kind = column.type
     if types.is_timestamp(kind) or types.is_date(kind):
         times = column.to_numpy(zero_copy_only=False)
+        times = times.astype("datetime64[D]") if types.is_date(kind) else times
         zone = "Z" if getattr(kind, "tz", None) else ""
         return lambda row: f"{times[row]}{zone}"
     if types.is_duration(kind):
@@ -206,7 +270,8 @@ def _others(column: pa.Array) -> Getter:
     if types.is_time(kind):
         return _strings(column.cast(pa.string()))
     if types.is_decimal(kind):
-        return lambda row: float(column[row].as_py())
+        number = int if is_whole_decimal(str(kind)) else float
+        return lambda row: number(column[row].as_py())
     return lambda row: column[row].as_py()
 
 
@@ -228,28 +293,32 @@ def _validity(column: pa.Array) -> NDArray[np.uint8]:
     return np.unpackbits(bits, bitorder="little")[column.offset :]
 
 
-def _named(kind: pa.DataType, feature: Any) -> str:
+def _typed(kind: pa.DataType, feature: Any) -> ValueType:
     """The type as samples have it: how a writer chose to store strings or lists makes no difference."""
     if isinstance(kind, pa.FixedShapeTensorType):
         shape = [kind.shape[axis] for axis in kind.permutation or range(len(kind.shape))]
-        return f"{_named(kind.value_type, None)}{shape}"
+        return ValueType(f"{_typed(kind.value_type, None)}{shape}")
     if isinstance(kind, pa.BaseExtensionType):
-        return _named(kind.storage_type, feature)
+        if kind.extension_name == _VARIABLE_TENSOR:
+            return _typed(kind.storage_type.field("data").type, None)
+        return _typed(pa.bool_() if kind.extension_name == _BOOL8 else kind.storage_type, feature)
     if types.is_dictionary(kind):
-        return _named(kind.value_type, feature)
+        return _typed(kind.value_type, feature)
     if _is_image(kind, feature):
-        return "image"
+        return ValueType("image")
     if types.is_struct(kind):
+        _refuse_twins([one.name for one in kind], "members of a struct")
         inner = feature if isinstance(feature, dict) else {}
-        parts = (f"{one.name}: {_named(one.type, inner.get(one.name))}" for one in kind)
-        return f"{{{', '.join(parts)}}}"
+        parts = tuple((one.name, _typed(one.type, inner.get(one.name))) for one in kind)
+        return ValueType(STRUCT, parts)
     if types.is_map(kind):
-        return f"map<{_named(kind.key_type, None)}, {_named(kind.item_type, None)}>"
+        key, value = _typed(kind.key_type, None), _typed(kind.item_type, None)
+        return ValueType(MAP, (("key", key), ("value", value)))
     if is_list(kind):
-        return f"{_named(kind.value_type, _inner(feature))}[]"
+        return list_of(_typed(kind.value_type, _inner(feature)))
     if types.is_floating(kind):
-        return f"float{kind.bit_width}"
-    return "string" if is_text(kind) else "bytes" if is_bytes(kind) else str(kind)
+        return ValueType(f"float{kind.bit_width}")
+    return ValueType("string" if is_text(kind) else "bytes" if is_bytes(kind) else str(kind))
 
 
 def _inner(feature: Any) -> Any:

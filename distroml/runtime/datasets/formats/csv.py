@@ -52,6 +52,8 @@ class Csv(LineFormat):
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         settled, decimal = csv_values.settled(fields)
+        indexes = {one.name for found in fields for one in found if one.is_index}
+        settled = tuple(Field(one.name, one.type, is_index=one.name in indexes) for one in settled)
         return settled, {"columns": [[one.name, one.type] for one in settled], "decimal": decimal}
 
     def decode(self, chunk: Chunk) -> Rows:
@@ -242,7 +244,11 @@ class _Scan:
             columns.pop()  # a delimiter at the end of each line makes no column
         fields, decimals = csv_values.concluded(columns, layout.dialect.delimiter, cutter.parsing)
         scanned = cutter.scanned()
-        scanned.fields = tuple(fields)
+        # pandas and R write the index of the rows first, and leave its name out.
+        unnamed = next((at for at, cell in enumerate(layout.header) if cell.strip()), 0)
+        scanned.fields = tuple(
+            Field(one.name, one.type, is_index=at < unnamed) for at, one in enumerate(fields)
+        )
         scanned.note |= {
             "dialect": list(layout.dialect),
             "columns": [column.name for column in columns],

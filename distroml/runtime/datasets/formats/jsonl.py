@@ -12,6 +12,7 @@ import msgspec
 
 from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.datasets.fields import field_of, type_of
 from distroml.runtime.datasets.formats import encodings
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,
@@ -31,6 +32,7 @@ from distroml.runtime.datasets.formats.lines import (
     scan_text,
 )
 from distroml.runtime.datasets.index import Field, hash_of
+from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
 
 MAX_FIELDS = 1000
 """How many are listed; samples keep all of theirs."""
@@ -78,8 +80,11 @@ class _Schema:
     def __init__(self) -> None:
         self._types: dict[str, str] = {}
         self._shapes: set[tuple[Any, ...]] = set()
+        self._seen = Seen()
+        self._details: dict[str, ValueType] = {}
 
     def see(self, sample: Sample) -> None:
+        self._seen.see(sample)
         shape = (*sample, *map(type, sample.values()))
         if shape not in self._shapes:
             if len(self._shapes) < _MAX_SHAPES:
@@ -93,9 +98,12 @@ class _Schema:
         for field in fields:
             if field.name in self._types or len(self._types) < MAX_FIELDS:
                 self._types[field.name] = _either(self._types.get(field.name, "null"), field.type)
+                known = self._details.get(field.name, NULL)
+                self._details[field.name] = joined(known, type_of(field))
 
     def fields(self) -> tuple[Field, ...]:
-        return tuple(Field(name, type) for name, type in self._types.items())
+        details = self._details | dict(self._seen.value_type().parts)
+        return tuple(field_of(name, details[name], text=type) for name, type in self._types.items())
 
 
 def _either(one: str, other: str) -> str:

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.datasets.fields import SeenFields
 from distroml.runtime.datasets.formats.choosing import same_fields, side_file, without
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -177,7 +178,8 @@ class _Samples:
 
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
     offsets, layout = _head(stream, tally, size_bytes)
-    first = 0
+    first, seen = 0, SeenFields()
+    watched = [one for one in layout.fields if one.type in seen.TYPES]
     while first < len(offsets) - 1:
         start = int(offsets[first])
         last = min(int(np.searchsorted(offsets, start + tally.chunk_bytes)), len(offsets) - 1)
@@ -185,15 +187,18 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
         data = read_exactly(stream, start, bounds[-1])
         for begin, end in pairwise(bounds):
             try:
-                if layout.read(data, begin, layout.checks)[1] != end:
+                sample, reached = layout.read(data, begin, layout.checks)
+                if reached != end:
                     raise Broken("its values do not add up to its size")
             except (*UNDECODABLE_VALUE, struct.error) as error:
                 tally.reject(error)
             else:
                 tally.keep([end - begin])
+                for one in watched:
+                    seen.see(one.name, one.type, sample[one.name])
         tally.cut(start, data)
         first = last
-    tally.found.fields = layout.fields
+    tally.found.fields = tuple(seen.field(one.name, one.type) for one in layout.fields)
 
 
 def _head(stream: BinaryIO, tally: Tally, size_bytes: int) -> tuple[Any, _Layout]:

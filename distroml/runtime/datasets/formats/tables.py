@@ -62,7 +62,7 @@ def count(table: pa.Table, tally: Tally) -> None:
     """Count the rows of a chunk as good or broken, so that training meets no broken one."""
     try:
         table.validate(full=True)
-        tally.found.fields = columns.fields_of(table.schema)
+        tally.found.fields = columns.fields_of(table, tally.found.fields)
         rows = columns.rows_of(table, {}, pictures.check)
     except Broken:
         raise

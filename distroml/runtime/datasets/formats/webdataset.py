@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from distroml.datasets import Parsing
+from distroml.runtime.datasets.fields import SeenFields, all_fields
 from distroml.runtime.datasets.formats import tar
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -58,8 +59,7 @@ class WebDataset:
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         # Samples need not have the same members: some are .jpg and some .png.
-        everything = {one for found in fields for one in found}
-        return _in_order(everything), settings
+        return _in_order(all_fields(fields)), settings
 
     def decode(self, chunk: Chunk) -> Rows:
         return without_left_out(_Samples(chunk.data), chunk)
@@ -113,6 +113,7 @@ def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:
 
 
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
+    values = SeenFields()
     tape, end = Tape(stream, size_bytes), 0
     seen: dict[bytes, frozenset[str]] = {}
     kinds: dict[frozenset[str], frozenset[str]] = {}
@@ -121,7 +122,7 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
         names = frozenset(_field_name(extension) for extension, _, _ in members)
         _refuse_scattered(key, seen.get(key), names)
         seen[key] = kinds.setdefault(names, names)
-        if problem := _problem((key, members), tape):
+        if problem := _problem((key, members), tape, values):
             tally.reject(problem)
         else:
             tally.keep([sum(size for _, _, size in members)])
@@ -137,7 +138,7 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
             tape.cut(end, tally)
     tape.cut(end, tally)
     if extensions:
-        typed = {Field(name, codec_of(name).type) for name in extensions}
+        typed = {values.field(name, codec_of(name).type) for name in extensions}
         tally.found.fields = _in_order({Field(KEY, "string"), *typed})
 
 
@@ -161,7 +162,7 @@ def _refuse_scattered(key: bytes, before: frozenset[str] | None, now: frozenset[
         )
 
 
-def _problem(group: _Group, tape: Tape) -> str:
+def _problem(group: _Group, tape: Tape, values: SeenFields) -> str:
     """Why a sample could not be decoded, or nothing."""
     key, members = group
     names: set[str] = set()
@@ -173,7 +174,7 @@ def _problem(group: _Group, tape: Tape) -> str:
                 raise Broken("it is there twice")
             if size == _LINK:
                 raise Broken("it is a link; write the archive with tar -h --hard-dereference")
-            (codec.check or codec.decode)(tape.read(at, at + size))
+            values.see(name, codec.type, (codec.check or codec.decode)(tape.read(at, at + size)))
         except UNDECODABLE_VALUE as error:
             return f"{(key + b'.' + extension).decode(errors='replace')}: {error}"
         names.add(name)

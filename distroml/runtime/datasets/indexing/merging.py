@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.fields import index_warnings
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.index import (
     CHUNK_ROW,
@@ -100,7 +101,7 @@ def _summary(plan: Plan, remarks: Remarks) -> Summary:
         settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),  # as after it is stored
         skipped=remarks.skipped,
         findings=tuple(remarks.findings),
-        warnings=(*plan.warnings, *remarks.sentences()),
+        warnings=(*plan.warnings, *index_warnings(fields), *remarks.sentences()),
     )
 
 
