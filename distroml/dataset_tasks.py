@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 from blake3 import blake3
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
-from distroml import trees
+from distroml import levels, trees
 from distroml.datasets import DatasetVersion, Parsing
 from distroml.errors import InvalidSpec
 from distroml.spec import MAX_COMMAND_CHARACTERS, JobSpec, Resources
@@ -211,7 +212,10 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
     Raises:
         InvalidSpec: the order is too long.
     """
-    text = msgspec.json.encode(order).decode()
+    # Workers of an older version refuse options that they do not know, even unset ones.
+    text = msgspec.json.encode(
+        replace(order, parsing=levels.sparing_parsing(order.parsing))
+    ).decode()
     if len(text) > MAX_COMMAND_CHARACTERS:
         raise InvalidSpec(
             f"The place and the patterns have more than {MAX_COMMAND_CHARACTERS:,} characters together; use fewer patterns.",

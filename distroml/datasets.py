@@ -21,6 +21,11 @@ from distroml.text.lookalikes import lookalike
 FormatName = Literal[
     "jsonl", "text", "csv", "parquet", "arrow", "webdataset", "mds", "tokens", "images"
 ]
+Quote = Literal["double", "single", "none"]
+Escape = Literal["quoted", "all", "none"]
+Orient = Literal["lines", "records", "columns", "index", "split", "table", "values"]
+Partitions = Literal["typed", "strings", "none"]
+MissingShards = Literal["warn", "refuse", "ignore"]
 BUILT_IN: Final = ("synthetic", "digits", "text")
 """Names that no registered dataset can have."""
 MAX_PATTERNS = 32
@@ -72,6 +77,31 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             ge=256, le=2**28, description="size of the parts in which files are fetched and mixed"
         ),
     ] = 2**20
+    quote: Annotated[Quote, Meta(description="around values of CSV")] | None = None
+    escape: (
+        Annotated[Escape, Meta(description="in which values of CSV a backslash escapes")] | None
+    ) = None
+    orient: (
+        Annotated[Orient, Meta(description="how a JSON file holds its samples, in pandas' words")]
+        | None
+    ) = None
+    records_key: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1, max_length=255, description="under which a JSON file has its samples"
+            ),
+        ]
+        | None
+    ) = None
+    partitions: (
+        Annotated[Partitions, Meta(description="the fields that folders such as year=2024 add")]
+        | None
+    ) = None
+    missing_shards: Annotated[
+        MissingShards,
+        Meta(description="what happens where the names of files show that some are missing"),
+    ] = "warn"
 
 
 class Extent(Struct, frozen=True, gc=False, kw_only=True):

@@ -24,6 +24,7 @@ from distroml.spec_datasets import is_free_text
 
 if TYPE_CHECKING:
     from distroml.commands import AnyCommand
+    from distroml.datasets import Parsing
     from distroml.spec import JobSpec
 
 FIRST: Final = 1
@@ -43,7 +44,7 @@ BROUGHT: Final[dict[int, str]] = {
     "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
     9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
     10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
-    "keep, limits that projects share, and stored files that name their project and count after their job is removed",
+    "keep, limits that projects share, more options for reading datasets, and stored files that name their project and count after their job is removed",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -207,6 +208,12 @@ FIELDS: Final[dict[str, int]] = {
     "FailGeneration.ruled_out": 10,
     "Node.drain_deadline": 10,
     "SetNodeStatus.deadline": 10,
+    "Parsing.quote": 10,
+    "Parsing.escape": 10,
+    "Parsing.orient": 10,
+    "Parsing.records_key": 10,
+    "Parsing.partitions": 10,
+    "Parsing.missing_shards": 10,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 
@@ -294,6 +301,11 @@ def sparing(spec: JobSpec) -> JobSpec:
     return as_of(max([FIRST, *(need.level for need in _needs(spec))]), spec)
 
 
+def sparing_parsing(parsing: Parsing) -> Parsing:
+    """The same for how the files of a dataset are read."""
+    return as_of(max([FIRST, *(need.level for need in _needs_in(parsing, "parsing."))]), parsing)
+
+
 def without_defaults(spec: JobSpec) -> JobSpec:
     """The specification, to be encoded without the fields that have their defaults, which are the same in all versions.
 
@@ -327,6 +339,9 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
         )
     spec = getattr(command, "spec", None)
     unmet = None if spec is None else _first_unmet(level, spec)
+    if unmet is None and (order := getattr(command, "order", None)):
+        needs = _needs_in(order.parsing, "parsing.")
+        unmet = next((need for need in needs if need.level > level), None)
     if unmet is None:
         return None
     what = f"This value of {unmet.field}" if unmet.is_value else unmet.field

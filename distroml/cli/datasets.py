@@ -19,7 +19,7 @@ from distroml.cli.terminal import note
 from distroml.client import AsyncClient, Json
 from distroml.client.calls.datasets import RUNNING
 from distroml.client.sizes import size
-from distroml.datasets import FormatName
+from distroml.datasets import Escape, FormatName, MissingShards, Orient, Partitions, Quote
 from distroml.errors import InvalidRequest
 from distroml.text.quantities import parse_size
 
@@ -46,6 +46,12 @@ class Reading:
         delimiter: of CSV: one character, or 'tab'.
         decimal: of numbers in CSV.
         header_line: of CSV, from 1; 0: there is none.
+        quote: around values of CSV; none: quotes are ordinary characters.
+        escape: in which values of CSV a backslash escapes: quoted (Spark), all (MySQL, PostgreSQL) or none.
+        orient: how a JSON file holds its samples: one on each line, or as pandas' to_json names it.
+        records_key: the key under which a JSON file has its samples, such as data.
+        partitions: the fields that folders such as year=2024 add; typed: whole numbers are integers.
+        missing_shards: what happens where the names of files show that some are missing; default: warn.
         dtype: of tokens in .bin files, such as uint16.
         context: tokens that a sample predicts.
         chunk_bytes: size of the parts in which files are fetched and mixed; default: 1MiB.
@@ -59,6 +65,12 @@ class Reading:
     delimiter: str | None = None
     decimal: Literal[".", ","] | None = None
     header_line: int | None = None
+    quote: Quote | None = None
+    escape: Escape | None = None
+    orient: Orient | None = None
+    records_key: str | None = None
+    partitions: Partitions | None = None
+    missing_shards: MissingShards | None = None
     dtype: str | None = None
     context: int | None = None
     chunk_bytes: str | None = None

@@ -110,7 +110,8 @@ async def register(call: Call, query: Query) -> web.StreamResponse:
         shuffle=wish.shuffle,
     )
     check_place(call.caller, call.services.state(), order.project, order.url, "url")
-    return await _started(call, order, wish)
+    # A retry is known by its hash, also at a node of an older version.
+    return await _started(call, order, replace(wish, parsing=levels.sparing_parsing(wish.parsing)))
 
 
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:

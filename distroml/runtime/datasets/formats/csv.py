@@ -1,16 +1,17 @@
 """Tables as text, with commas, semicolons, tabs or bars between their values: a sample for each row.
 
-Python's ``csv`` reads the rows, ``csv_layout`` finds delimiter and header, and ``csv_values`` the types.
+Python's ``csv`` reads the rows, ``csv_layout`` finds delimiter and header, ``csv_dialects`` what quotes and backslashes
+mean, and ``csv_values`` the types.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from distroml.datasets import Parsing
-from distroml.runtime.datasets.formats import csv_layout, csv_values
+from distroml.runtime.datasets.formats import csv_dialects, csv_layout, csv_values
 from distroml.runtime.datasets.formats.csv_layout import Dialect, Layout, Record, filled
 from distroml.runtime.datasets.formats.encodings import is_utf8
 from distroml.runtime.datasets.formats.interface import (
@@ -36,12 +37,13 @@ MAX_SWALLOWED_LINES = 5_000_000
 """Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""
 
 _LINES_TO_TELL: Final = 50
+_NO_HARM: Final = (0, 0, 0)
 _TOTAL: Final = re.compile(r"(?:(?:grand )?total[es]?|sum(?:me)?|gesamt):?", re.IGNORECASE)
 
 
 class Csv(LineFormat):
     name = "csv"
-    options = ("encoding", "delimiter", "decimal", "header_line")
+    options = ("encoding", "delimiter", "decimal", "header_line", "quote", "escape")
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -63,10 +65,13 @@ class Csv(LineFormat):
 class _Table(Records):
     def __init__(self, chunk: Chunk) -> None:
         self._dialect = dialect = Dialect(*chunk.note["dialect"])
-        self._is_plain = not dialect.is_spaced
-        has_quotes = dialect.has_quotes and b'"' in chunk.data
+        has_escapes = dialect.escape == "all" and b"\\" in chunk.data
+        self._is_plain = not (dialect.is_spaced or has_escapes)
+        self._quote = dialect.quote
+        self._ends = "\x1a" if has_escapes else "\r\n\x1a"  # a line end may be an escaped one
+        may_join = has_escapes or (dialect.has_quotes and dialect.quote.encode() in chunk.data)
         super().__init__(
-            chunk, _joined(kept_lines(chunk), dialect, chunk.rows) if has_quotes else None
+            chunk, _joined(kept_lines(chunk), dialect, chunk.rows) if may_join else None
         )
         places = {name: place for place, name in enumerate(chunk.note["columns"])}
         self._padding = [""] * len(places)
@@ -77,8 +82,8 @@ class _Table(Records):
         ]
 
     def __getitem__(self, row: int, /) -> Sample:
-        record = self.data[self.borders[row] : self.borders[row + 1]].decode().rstrip("\r\n\x1a")
-        if self._is_plain and '"' not in record:
+        record = self.data[self.borders[row] : self.borders[row + 1]].decode().rstrip(self._ends)
+        if self._is_plain and self._quote not in record:
             cells = record.split(self._dialect.delimiter)
         else:
             cells = next(csv_layout.reader((record,), self._dialect))
@@ -108,29 +113,23 @@ def _scan(cutter: Cutter) -> Scanned:
     layout = _layout(cutter)
     if layout is None:
         return Scanned()
-    if layout.dialect.delimiter != "\t":
-        return _Scan(cutter, layout).run()
-    # Between tabs, some programs put values into quotes, and to others a quote is a character like any other.
-    quoted = _attempt(cutter, layout)
-    best = quoted
-    if isinstance(quoted, BrokenSample) or quoted.skipped:
+    usual = _Scan(cutter, layout)
+    best = usual.attempt()
+    for dialect in csv_dialects.others(layout.dialect, usual.signs, cutter.parsing):
+        if best.harm == _NO_HARM:
+            break
         cutter.rewind()
-        literal = layout._replace(dialect=layout.dialect._replace(has_quotes=False))
-        best = min(quoted, _attempt(cutter, literal), key=_harm)
-    if isinstance(best, BrokenSample):
-        raise best
-    return best
+        other = _Scan(cutter, layout._replace(dialect=dialect)).attempt()
+        best = min(best, other, key=lambda one: one.harm)
+    if isinstance(best.outcome, BrokenSample):
+        raise best.outcome
+    return best.outcome
 
 
-def _attempt(cutter: Cutter, layout: Layout) -> Scanned | BrokenSample:
-    try:
-        return _Scan(cutter, layout).run()
-    except BrokenSample as error:
-        return error
-
-
-def _harm(outcome: Scanned | BrokenSample) -> tuple[int, int]:
-    return (1, -outcome.finding.line) if isinstance(outcome, BrokenSample) else (0, outcome.skipped)
+class _Attempt(NamedTuple):
+    outcome: Scanned | BrokenSample
+    harm: tuple[int, int, int]
+    """The lesser is the better: whether it has failed, how early or with how many broken rows, and whether rows seem joined."""
 
 
 def _layout(cutter: Cutter) -> Layout | None:
@@ -152,13 +151,24 @@ class _Scan:
         self._width = len(layout.columns)
         self._needed = filled(layout.header) or self._width
         """A row may lack the cells below empty ones at the header's end."""
+        self.signs = csv_dialects.Signs()
         self._swallowed = 0
+        self._has_delimiter = False
         self._first: tuple[int, list[str]] | None = None
         """Line and cells of the first sample."""
         self._last = (0, "")
         """Line and first cell of the last sample so far."""
 
-    def run(self) -> Scanned:
+    def attempt(self) -> _Attempt:
+        try:
+            scanned = self._run()
+        except BrokenSample as error:
+            return _Attempt(error, (1, -error.finding.line, 0))
+        return _Attempt(
+            scanned, (0, scanned.skipped, self._width > 1 and self.signs.joined_line > 0)
+        )
+
+    def _run(self) -> Scanned:
         cutter, size_bytes = self._cutter, self._cutter.parsing.chunk_bytes
         while lines := cutter.window(size_bytes):
             may_grow = not cutter.at_end and size_bytes < csv_layout.MAX_RECORD_BYTES
@@ -174,6 +184,7 @@ class _Scan:
         cutter.pass_over(0, top)
         whole = b"".join(lines)
         is_sound = b"\0" not in whole and is_utf8(whole)
+        self.signs.see(whole, self._layout.dialect)
         rows, numbers, sizes, end = [], [], [], len(lines)
         for record in self._records(lines, top):
             if record.is_open and (may_grow if record.first == 0 else not cutter.at_end):
@@ -188,6 +199,9 @@ class _Scan:
                 rows.append(record.cells + [""] * (self._width - len(record.cells)))
                 numbers.append(cutter.line + record.first)
                 sizes.append(len(data))
+                self._has_delimiter |= len(record.cells) > 1
+                if record.lines > 1 and not self.signs.joined_line and self._are_rows(data):
+                    self.signs.joined_line = numbers[-1]
         for column, values in zip(self._columns, zip(*rows, strict=False), strict=False):
             column.see(values, numbers)
         if rows:
@@ -202,13 +216,29 @@ class _Scan:
         texts = _texts(lines)
         while first < len(lines):
             for record in csv_layout.records(texts, self._layout.dialect, first):
-                if record.lines > 1 and not self._fits(record.cells):
+                if self._is_cut_off(record, texts):
+                    record = record._replace(is_open=True)
+                elif record.lines > 1 and not self._fits(record.cells):
                     yield record._replace(lines=1, swallowed=record.lines - 1)
                     first = record.first + 1
                     break
                 yield record
             else:
                 return
+
+    def _is_cut_off(self, record: Record, texts: list[str]) -> bool:
+        """Whether the lines end with an escaped line end, after which the record goes on."""
+        is_last = record.first + record.lines == len(texts) and not self._cutter.at_end
+        is_escaped = self._layout.dialect.escape == "all"
+        return is_last and is_escaped and texts[-1].endswith(("\\\n", "\\\r"))
+
+    def _are_rows(self, data: bytes) -> bool:
+        """Whether each of a record's lines has the delimiters of a whole row. With one column, that tells only of tabs."""
+        dialect = self._layout.dialect
+        if dialect.escape == "all" or (self._width == 1 and dialect.delimiter != "\t"):
+            return False
+        delimiter = dialect.delimiter.encode()
+        return all(line.count(delimiter) == self._width - 1 for line in data.splitlines() if line)
 
     def _fits(self, cells: list[str]) -> bool:
         return len(cells) == self._width or (
@@ -219,14 +249,19 @@ class _Scan:
         cutter, cells = self._cutter, record.cells
         if not data.strip(BLANK):
             return False
-        if not record.problem and not filled(cells):  # as spreadsheets save an empty row
+        # So spreadsheets save an empty row. But "" is how programs write an empty text in a single column.
+        if not record.problem and not filled(cells) and not (self._width == 1 and cells == [""]):
             cutter.pass_over(record.first, record.lines)
             return False
         reason = (not is_sound and cutter.why_no_text(data)) or record.problem
+        if reason and reason == record.problem:
+            if record.is_open and not cutter.at_end:
+                reason += f" within {csv_layout.MAX_RECORD_BYTES:,} bytes"
+            reason += " (if quotes are ordinary characters or escaped by a backslash, give --quote none or --escape)"
         if not reason and not self._fits(cells):
             reason = (
                 f"the table has {self._width} columns, and this row {len(cells)} (if the table is misunderstood, "
-                "give --delimiter or --header-line)"
+                "give --delimiter, --header-line, --quote or --escape)"
             )
         if not reason and cells == self._layout.header and self._width > 1:
             reason = "it repeats the header"
@@ -250,10 +285,20 @@ class _Scan:
             Field(one.name, one.type, is_index=at < unnamed) for at, one in enumerate(fields)
         )
         scanned.note |= {
-            "dialect": list(layout.dialect),
+            "dialect": layout.dialect.noted(),
             "columns": [column.name for column in columns],
             "decimals": decimals,
         }
+        guesses = csv_dialects.guesses(layout.dialect, self.signs, cutter.parsing)
+        scanned.warnings += [f"{cutter.name}: {told}" for told in guesses]
+        has_one = (
+            len(columns) == 1 if layout.header else not any(one.has_values for one in columns[1:])
+        )
+        if has_one and self._has_delimiter and not cutter.parsing.delimiter:
+            scanned.warnings.append(
+                f"{cutter.name} has one column, and {layout.dialect.delimiter!r} at the end of a line is taken for a "
+                "delimiter. If it is a part of the text, give another --delimiter."
+            )
         if layout.titles:
             scanned.warnings.append(
                 f"{cutter.name}: the table begins in line {layout.titles + 1}, and what is above is passed over as its "

@@ -11,7 +11,9 @@ from typing import Final, NamedTuple
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import csv_escapes
 from distroml.runtime.datasets.formats.csv_values import MISSING
+from distroml.runtime.datasets.formats.lines import MAX_LINE_BYTES
 
 MAX_RECORD_BYTES = 2**24
 """A quote that is not closed within so many bytes never is."""
@@ -21,6 +23,7 @@ _DELIMITERS: Final = "\t;,|"
 """Of two that fit equally the first wins: values have commas more often than semicolons."""
 _RECORDS_TO_TELL: Final = 200
 _DECLARATION: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+_SINGLE_QUOTED: Final = re.compile(r"'[^']*'(?:[\t;,|] ?'[^']*')+\s*")
 _NUMBER: Final = re.compile(r"[-+]?[0-9]+(?:[.,][0-9]+)*(?:[eE][-+]?[0-9]+)?")
 _YEAR: Final = re.compile(r"(?:1[89]|2[01])[0-9]{2}")
 
@@ -30,6 +33,13 @@ class Dialect(NamedTuple):
     is_spaced: bool = False
     """A space follows each delimiter, and is no part of the value."""
     has_quotes: bool = True
+    quote: str = '"'
+    escape: str = "none"
+    """As ``Parsing.escape``."""
+
+    def noted(self) -> list[str | bool]:
+        """For a file's note. The last two are left out where they are as usual, which keeps the digests of such files."""
+        return list(self[:3] if self == Dialect(*self[:3]) else self)
 
 
 class Record(NamedTuple):
@@ -59,11 +69,17 @@ class Layout(NamedTuple):
 
 def reader(lines: Iterable[str], dialect: Dialect) -> Iterator[list[str]]:
     # The limit is the whole process's, and 128 KiB are too few for a document in a cell.
-    if csv.field_size_limit() < MAX_RECORD_BYTES:
-        csv.field_size_limit(MAX_RECORD_BYTES)
+    if csv.field_size_limit() < MAX_LINE_BYTES:
+        csv.field_size_limit(MAX_LINE_BYTES)
+    if dialect.escape == "all":
+        rows = reader(csv_escapes.hidden(lines), dialect._replace(escape="none"))
+        return map(csv_escapes.shown, rows)
+    if dialect.escape == "quoted":
+        lines = csv_escapes.doubled(lines, dialect.delimiter, dialect.quote)
     return csv.reader(
         lines,
         delimiter=dialect.delimiter,
+        quotechar=dialect.quote,
         skipinitialspace=dialect.is_spaced,
         quoting=csv.QUOTE_MINIMAL if dialect.has_quotes else csv.QUOTE_NONE,
         strict=True,
@@ -112,14 +128,19 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
     """
     declaration = _DECLARATION.fullmatch(lines[0]) if lines else None
     first = parsing.header_line - 1 if parsing.header_line else int(bool(declaration))
+    dialect = _asked_for(parsing)
+    if parsing.quote is None and any(map(_SINGLE_QUOTED.fullmatch, lines[first : first + 1])):
+        dialect = dialect._replace(quote="'")
     delimiter = (
-        parsing.delimiter or (declaration and declaration[1]) or _delimiter(name, lines, first)
+        parsing.delimiter
+        or (declaration and declaration[1])
+        or _delimiter(name, lines, first, dialect)
     )
-    if delimiter in '"\r\n':
+    if delimiter in f"{dialect.quote}\r\n":
         raise InvalidDataset(
             f"{name}: {delimiter!r} cannot be a delimiter. Give another --delimiter."
         )
-    dialect = Dialect(delimiter)
+    dialect = dialect._replace(delimiter=delimiter)
     top = list(islice(records(lines, dialect, first), _RECORDS_TO_TELL))
     if parsing.header_line and not (top and filled(top[0].cells)):
         raise InvalidDataset(
@@ -130,7 +151,7 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
     head = top[0] if parsing.header_line else _below_titles(top)
     if head.problem:
         raise InvalidDataset(
-            f"{name}, line {head.first + 1}: {head.problem}, and it is the table's first. Repair it."
+            f"{name}, line {head.first + 1}: {head.problem}, and it is the table's first. Repair it, or give --quote or --escape."
         )
     if len(head.cells) > MAX_COLUMNS:
         raise InvalidDataset(
@@ -138,7 +159,7 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
         )
     titles = head.first if any(filled(one.cells) for one in top[: top.index(head)]) else 0
     if len(head.cells) > 1 and all(cell.startswith(" ") for cell in head.cells[1:]):
-        dialect = Dialect(delimiter, is_spaced=True)
+        dialect = dialect._replace(is_spaced=True)
         head = next(records(lines, dialect, head.first))
     if parsing.header_line == 0:
         return Layout(dialect, _names([""] * len(head.cells)), [], titles, head.first)
@@ -151,12 +172,25 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
     return Layout(dialect, _names(head.cells), head.cells, titles, head.first + head.lines)
 
 
-def _delimiter(name: str, lines: list[str], first: int) -> str:
+def _asked_for(parsing: Parsing) -> Dialect:
+    if parsing.quote == "none" and parsing.escape == "quoted":
+        raise InvalidDataset(
+            "--escape quoted has no effect with --quote none. Give --escape all, or leave one of them out.",
+            field="parsing.escape",
+        )
+    quote = "'" if parsing.quote == "single" else '"'
+    return Dialect(",", False, parsing.quote != "none", quote, parsing.escape or "none")
+
+
+def _delimiter(name: str, lines: list[str], first: int, dialect: Dialect) -> str:
     """The one that gives the most records one number of cells, above 1."""
 
     def fit(delimiter: str) -> int:
-        found = records(lines, Dialect(delimiter, is_spaced=True), first)
-        top = [len(one.cells) for one in islice(found, _RECORDS_TO_TELL) if filled(one.cells)]
+        found = records(lines, dialect._replace(delimiter=delimiter, is_spaced=True), first)
+        rows = [one.cells for one in islice(found, _RECORDS_TO_TELL) if filled(one.cells)]
+        if _only_ends_texts(rows):
+            return 0
+        top = [len(cells) for cells in rows]
         widths = Counter(top)
         count = max((count for width, count in widths.items() if width > 1), default=0)
         # Lines without any are titles if they are few, and otherwise the rows of a single column.
@@ -166,6 +200,12 @@ def _delimiter(name: str, lines: list[str], first: int) -> str:
     by_name = "\t" if re.search(r"\.(?:tsv|tab)(?:\.\w+)?$", name, re.IGNORECASE) else ","
     best = max(_DELIMITERS, key=fit)
     return best if fit(best) else by_name
+
+
+def _only_ends_texts(rows: list[list[str]]) -> bool:
+    """Whether the first row lacks a delimiter, and most of those that have it, their first too, merely end with it."""
+    ended = [filled(cells) == 1 for cells in rows if len(cells) > 1]
+    return bool(ended) and len(rows[0]) == 1 and ended[0] and 2 * sum(ended) > len(ended)
 
 
 def _below_titles(top: list[Record]) -> Record:

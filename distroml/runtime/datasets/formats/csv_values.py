@@ -185,9 +185,8 @@ def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str
         InvalidDataset: files have different columns, or nothing tells what a number means.
     """
     columns: dict[str, list[tuple[str, _Told]]] = {}
-    first = next(iter(files.values()), "")
+    check_columns(files)
     for fields, file in files.items():
-        _check_same(list(columns), first, [one.name for one in fields], file)
         for one in fields:
             try:
                 told = msgspec.json.decode(one.type, type=_Told)
@@ -201,6 +200,13 @@ def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str
     are_alike = len({told.delimiter for told in marked}) == 1
     decimal = proven.pop() if len(proven) == 1 and are_alike else ""
     return tuple(_field(name, some, decimal) for name, some in columns.items()), decimal or "."
+
+
+def check_columns(files: dict[tuple[Field, ...], str]) -> None:
+    """Raise ``InvalidDataset`` unless all files have the columns of the first."""
+    named = [([one.name for one in fields], file) for fields, file in files.items()]
+    for other in named[1:]:
+        _check_same(*named[0], *other)
 
 
 def _check_same(names: list[str], file: str, others: list[str], other: str) -> None:

@@ -92,7 +92,7 @@ def by_name(name: str) -> str:
 
 def by_content(head: bytes) -> str:
     """The format that a file's first stored bytes show; empty where they cannot tell."""
-    head = _unpacked_head(head)
+    head = unpacked_head(head)
     return _by_magic(head) or ("jsonl" if _has_objects(head) else "")
 
 
@@ -115,7 +115,8 @@ def _by_magic(head: bytes) -> str:
     return next((name for name, magic in _MAGIC.items() if magic.match(head)), "")
 
 
-def _unpacked_head(head: bytes) -> bytes:
+def unpacked_head(head: bytes) -> bytes:
+    """What a file begins with, from its first stored bytes."""
     codec = compression.codec_of(head)
     if not codec:
         return head

@@ -99,6 +99,7 @@ class Selection:
 
     names: list[str]
     settings: dict[str, Any] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
 
 
 class Rows(Protocol):

@@ -1,10 +1,11 @@
-"""JSON Lines: an object on each line. A file that is one JSON array of objects is read too, as one chunk."""
+"""JSON Lines: an object on each line. A file that is one JSON document with many samples is read too, as one chunk."""
 
 from __future__ import annotations
 
 import codecs
 import json
 import os
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any, BinaryIO, Final
 
@@ -13,7 +14,7 @@ import msgspec
 from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets.fields import field_of, type_of
-from distroml.runtime.datasets.formats import encodings
+from distroml.runtime.datasets.formats import encodings, json_documents
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,
     Chunk,
@@ -24,19 +25,19 @@ from distroml.runtime.datasets.formats.interface import (
 )
 from distroml.runtime.datasets.formats.lines import (
     BLANK,
-    HEAD_BYTES,
     Cutter,
     LineFormat,
     Records,
     longest,
     scan_text,
+    split,
 )
 from distroml.runtime.datasets.index import Field, hash_of
 from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
 
 MAX_FIELDS = 1000
 """How many are listed; samples keep all of theirs."""
-MAX_ARRAY_BYTES = 2**30
+MAX_DOCUMENT_BYTES = 2**30
 
 _TYPES: Final = {
     str: "string",
@@ -47,7 +48,10 @@ _TYPES: Final = {
     dict: "object",
     type(None): "null",
 }
+_ARRAY: Final = ("records", "")
+"""Orientation and key of a document that is an array of samples."""
 _MAX_SHAPES: Final = 4096
+_NAMED_AS_LINES: Final = re.compile(r"\.(?:jsonl|ndjson|ldjson)[^/]*$", re.IGNORECASE)
 _fast: Final = msgspec.json.Decoder().decode
 
 
@@ -115,6 +119,7 @@ def _either(one: str, other: str) -> str:
 
 class JsonLines(LineFormat):
     name = "jsonl"
+    options = ("encoding", "orient", "records_key")
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -140,7 +145,8 @@ class JsonLines(LineFormat):
         if not chunk.note.get("array"):
             return _Objects(chunk)
         data = encodings.as_utf8(chunk.data, chunk.note.get("encoding", encodings.UTF8))
-        return _Objects(chunk, [item for item in _items(data) if item.startswith(b"{")])
+        items = _items(data, *chunk.note.get("layout", _ARRAY))
+        return _Objects(chunk, [item for item in items if item.startswith(b"{")])
 
 
 def _listed(fields: Sequence[Field]) -> str:
@@ -148,15 +154,61 @@ def _listed(fields: Sequence[Field]) -> str:
 
 
 def _scan(cutter: Cutter) -> Scanned:
-    top = [kept for line in cutter.window(HEAD_BYTES) if (kept := line.strip(BLANK))][:2]
-    if _is_array(top):
-        return _scan_array(cutter)
+    orient, key = cutter.parsing.orient, cutter.parsing.records_key or ""
+    if orient == "lines":
+        if key:
+            raise InvalidDataset(
+                "--records-key has no effect with --orient lines. Leave one of them out.",
+                field="parsing.records_key",
+            )
+        return _scan_lines(cutter)
+    # Not by whole lines: a document on one line may be longer than a line of JSON Lines.
+    top = [kept for line in split(cutter.head()) if (kept := line.strip(BLANK))][:2]
+    if orient or key or _is_array(top):
+        return _scan_document(cutter, orient or "records", key)
     if _is_indented(top):
-        raise BrokenFile(
-            cutter.name,
-            "it is JSON that is spread over several lines, and not an object on each line; `jq -c .` writes it so, "
-            "or `jq -c '.KEY[]'` if the samples are a list within it",
+        return _scan_object(
+            cutter,
+            BrokenFile(
+                cutter.name,
+                "it is JSON that is spread over several lines, and not an object on each line; `jq -c .` writes it so, "
+                "and --records-key or --orient reads samples that are within it",
+            ),
         )
+    if len(top) == 1 and top[0].startswith(b"{"):
+        try:
+            cutter.window()
+        except BrokenFile as too_long:
+            return _scan_object(cutter, too_long)
+    scanned = _scan_lines(cutter)
+    if len(top) == 1 and not scanned.skipped and sum(cut.rows for cut in scanned.cuts) == 1:
+        return _scan_object(cutter, scanned)
+    return scanned
+
+
+def _scan_object(cutter: Cutter, as_lines: Scanned | BrokenFile) -> Scanned:
+    """A file that may be one object: the rows of the table that it clearly is, or else what came of its lines."""
+    try:
+        document = parsed(cutter.as_utf8(_whole(cutter)).removeprefix(codecs.BOM_UTF8))
+    except (BrokenFile, *UNDECODABLE):
+        document = {}
+    orient = json_documents.orient_of(document)
+    if orient and not _NAMED_AS_LINES.search(cutter.name):
+        del document
+        scanned = _scan_document(cutter, orient, "")
+        scanned.warnings.append(
+            f"{cutter.name} is read as a table of pandas' orientation {orient!r}, without the numbers of its rows. If it "
+            "is something else, give --orient; with --orient lines it is one sample."
+        )
+        return scanned
+    if isinstance(as_lines, BrokenFile):
+        raise as_lines
+    if advice := json_documents.advice_on(document):
+        as_lines.warnings.append(f"{cutter.name} is one sample. If it holds many, give {advice}.")
+    return as_lines
+
+
+def _scan_lines(cutter: Cutter) -> Scanned:
     schema = _Schema()
     while lines := cutter.window():
         sizes = []
@@ -175,17 +227,7 @@ def _scan(cutter: Cutter) -> Scanned:
         cutter.cut(len(lines), sizes)
     scanned = cutter.scanned()
     scanned.fields = schema.fields()
-    if len(top) == 1 and cutter.line == 2 and scanned.cuts and _has_list_of_objects(parsed(top[0])):
-        scanned.warnings.append(
-            f"{cutter.name} is one sample. If the samples are a list within it, `jq -c '.KEY[]'` makes JSON Lines of it."
-        )
     return scanned
-
-
-def _has_list_of_objects(sample: Sample) -> bool:
-    return any(
-        type(one) is list and len(one) > 1 and type(one[0]) is dict for one in sample.values()
-    )
 
 
 def _is_array(top: list[bytes]) -> bool:
@@ -216,23 +258,28 @@ def _why_no_json(error: Exception, line: bytes) -> str:
 
 
 def _why_no_sample(value: Any) -> str:
-    return f'it is a JSON value of the type {_TYPES[type(value)]}, and a sample is an object such as {{"text": ...}}'
+    reason = f'it is a JSON value of the type {_TYPES[type(value)]}, and a sample is an object such as {{"text": ...}}'
+    return reason + " (for a file that is one array of rows, give --orient values)" * (
+        type(value) is list
+    )
 
 
-def _scan_array(cutter: Cutter) -> Scanned:
-    name = cutter.name
-    if (size_bytes := cutter.stream.seek(0, os.SEEK_END)) > MAX_ARRAY_BYTES:
+def _whole(cutter: Cutter) -> bytes:
+    if (size_bytes := cutter.stream.seek(0, os.SEEK_END)) > MAX_DOCUMENT_BYTES:
         raise BrokenFile(
-            name,
-            f"it is one JSON array of more than {MAX_ARRAY_BYTES:,} bytes; `jq -c '.[]'` makes JSON Lines of it",
+            cutter.name,
+            f"it is one JSON document of more than {MAX_DOCUMENT_BYTES:,} bytes; `jq -c '.[]'` makes JSON Lines of an array",
         )
-    cutter.stream.seek(0)
-    stored = cutter.stream.read(size_bytes)
+    cutter.rewind()
+    return cutter.stream.read(size_bytes)
+
+
+def _scan_document(cutter: Cutter, orient: str, key: str) -> Scanned:
+    name, stored = cutter.name, _whole(cutter)
     try:
-        items = _items(cutter.as_utf8(stored))
+        items = _items(cutter.as_utf8(stored), orient, key)
     except UNDECODABLE as error:
-        reason = f"it begins as one JSON array, and does not go on so ({error})"
-        raise BrokenFile(name, reason) from None
+        raise BrokenFile(name, f"it cannot be read as one JSON document ({error})") from None
     scanned, schema, sizes = cutter.scanned(), _Schema(), []
     for number, item in enumerate(items, 1):
         sample = parsed(item)
@@ -245,18 +292,22 @@ def _scan_array(cutter: Cutter) -> Scanned:
         scanned.cuts = [Cut(0, len(stored), len(sizes), hash_of(stored), 1)]
         scanned.longest = longest([], sizes, 0)
     scanned.note["array"], scanned.fields = True, schema.fields()
+    if (orient, key) != _ARRAY:
+        scanned.note["layout"] = [orient, key]
     return scanned
 
 
-def _items(data: bytes) -> list[bytes]:
-    """Each element of a JSON array, as JSON."""
+def _items(data: bytes, orient: str, key: str) -> list[bytes]:
+    """Each sample of a document, as JSON."""
     data = data.removeprefix(codecs.BOM_UTF8)
     try:
-        if encodings.is_utf8(data):
+        if (orient, key) == _ARRAY and encodings.is_utf8(data):
             return [bytes(item) for item in msgspec.json.decode(data, type=list[msgspec.Raw])]
     except UNDECODABLE:
         pass  # the other parser reads more, and tells the line
-    return [json.dumps(item).encode() for item in _lenient(data)]
+    return [
+        json.dumps(one).encode() for one in json_documents.samples_in(_lenient(data), orient, key)
+    ]
 
 
 FORMAT: Final = JsonLines()

@@ -77,6 +77,11 @@ class Cutter:
             size_bytes *= 2
         return split(self.as_utf8(self._buffer[: self._ends[-1]])) if len(self._ends) else []
 
+    def head(self) -> bytes:
+        """The first bytes of the file in UTF-8, whether or not a line ends in them. Only before anything is cut."""
+        self._find_lines(HEAD_BYTES)
+        return encodings.as_utf8(self._buffer[:HEAD_BYTES], self.encoding)
+
     def as_utf8(self, data: bytes) -> bytes:
         """Whole lines of the file, in UTF-8."""
         if not self._is_sure and not encodings.is_utf8(data):

@@ -18,6 +18,11 @@ def is_split(folder: str) -> bool:
     return _SPLIT_NAME.fullmatch(folder) is not None
 
 
+def word_of(name: str) -> str:
+    """The split that a path names with one of the usual words; empty if none."""
+    return "".join(_SPLIT_WORD.findall(name)[-1:]).lower()
+
+
 def refuse_mixed_splits(names: Iterable[str], parsing: Parsing) -> int:
     """Refuse files whose paths name different splits, unless ``include`` asks for each. Returns how many there are."""
     patterns: dict[str, str] = {}
@@ -33,7 +38,7 @@ def refuse_mixed_splits(names: Iterable[str], parsing: Parsing) -> int:
 
 def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
     """The same for splits that are known by name, each with the pattern that picks its files."""
-    if len(patterns) < 2 or _all_named(patterns, parsing):
+    if len(patterns) < 2 or all_named(patterns, parsing):
         return
     splits = sorted(patterns, key=lambda split: (not split.startswith("train"), split))
     pattern = patterns[splits[0]]
@@ -44,6 +49,6 @@ def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
     )
 
 
-def _all_named(splits: Collection[str], parsing: Parsing) -> bool:
+def all_named(splits: Collection[str], parsing: Parsing) -> bool:
     asked = " ".join(parsing.include).lower()
     return all(split.lower() in asked for split in splits)

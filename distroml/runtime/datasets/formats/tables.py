@@ -1,61 +1,37 @@
-"""What Parquet and Arrow have in common: checking the rows of a chunk, and columns in the names of folders. Pure."""
+"""What Parquet and Arrow have in common: checking and reading the rows of a chunk. Pure."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import unquote
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
-from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import columns, pictures
+from distroml.runtime.datasets.formats import columns, partitions, pictures
 from distroml.runtime.datasets.formats.choosing import same_fields
-from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample
+from distroml.runtime.datasets.formats.interface import Chunk, Rows
+from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.tally import Broken, Tally, without_left_out
 from distroml.runtime.datasets.index import Field
 
-_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
-_INTEGER = re.compile(r"-?[0-9]{1,18}")
 _SMALL_VALUE_BYTES = 8
 
 
-def settings_of(names: Sequence[str]) -> dict[str, Any]:
-    """The types of the columns that folders such as ``year=2024`` add, as Hive and Spark write them."""
-    first = _partition_of(names[0]) if names else {}
-    kinds = dict.fromkeys(first, "int64")
-    for name in names:
-        partition = _partition_of(name)
-        if partition.keys() != first.keys():
-            raise InvalidDataset(
-                f"The folders of {names[0]!r} and {name!r} have different keys, so their samples would have different "
-                "fields. Leave one out with --exclude."
-            )
-        for key, value in partition.items():
-            if value is not None and not _INTEGER.fullmatch(value):
-                kinds[key] = "string"
-    return {"partitions": kinds} if kinds else {}
+def settings_of(names: list[str] | Sequence[str]) -> dict[str, Any]:
+    return {}
 
 
 def settled(
     settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
 ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-    own = same_fields(fields)
-    added = [Field(*one) for one in sorted(settings.get("partitions", {}).items())]
-    taken = {one.name for one in own}
-    return (*own, *(one for one in added if one.name not in taken)), settings
+    return same_fields(fields), settings
 
 
 def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
-    constants: Sample = {}
-    for key, value in _partition_of(chunk.file).items():
-        is_number = value is not None and chunk.settings["partitions"][key] == "int64"
-        constants[key] = int(value or "") if is_number else value
-    return without_left_out(columns.rows_of(table, constants), chunk)
+    return without_left_out(columns.rows_of(table, partitions.constants_of(chunk)), chunk)
 
 
 def count(table: pa.Table, tally: Tally) -> None:
@@ -78,9 +54,29 @@ def count(table: pa.Table, tally: Tally) -> None:
             tally.keep([size_bytes])
 
 
-def _partition_of(name: str) -> dict[str, str | None]:
-    pairs = (folder.split("=", 1) for folder in name.split("/")[:-1] if "=" in folder[1:])
-    return {unquote(key): None if text == _NULL_PARTITION else unquote(text) for key, text in pairs}
+def fields_in_footer(tail: bytes) -> tuple[Field, ...]:
+    """Of a Parquet file that ends so; none if it has no rows, or its footer is not all there."""
+    import pyarrow.parquet as pq  # reading Arrow does not need it
+
+    try:
+        metadata = pq.read_metadata(pa.BufferReader(tail))
+        return _fields_of(metadata.schema.to_arrow_schema()) if metadata.num_rows else ()
+    except columns.UNREADABLE:
+        return ()
+
+
+def fields_in_head(head: bytes) -> tuple[Field, ...]:
+    """Of an Arrow file that begins so; none if it has no rows, or its schema is not all there."""
+    try:
+        reader = pa.ipc.open_stream(head.removeprefix(b"ARROW1\0\0"))
+        is_whole = len(head) < HEAD_BYTES
+        return () if is_whole and not reader.read_all().num_rows else _fields_of(reader.schema)
+    except columns.UNREADABLE:
+        return ()
+
+
+def _fields_of(schema: pa.Schema) -> tuple[Field, ...]:
+    return columns.fields_of(pa.Table.from_batches([], schema))
 
 
 def _row_sizes(batch: pa.RecordBatch) -> list[int]:

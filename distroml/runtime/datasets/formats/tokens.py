@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import re
 import struct
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -27,6 +28,7 @@ from distroml.runtime.datasets.formats.interface import (
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field, Finding
+from distroml.text.quantities import first_of
 
 DESCRIPTION = "tokens.json"
 DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
@@ -38,6 +40,15 @@ _LLMC_HEADER = struct.Struct("<3i1012x")
 _LLMC_DTYPES = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
 """By magic number and version: GPT-2's tokens, and Llama 3's."""
 _LLMC_EVALUATION = (20240522, 1)
+_NO_TOKENS = (
+    "idx|index|indexmap|indices|offsets?|lengths?|lens|sizes|starts|boundaries|masks?|labels?|positions?|position_ids"
+    "|segment_ids|type_ids|tokenizer|pytorch_model|adapter_model|training_args|optimizer"
+)
+_BESIDE_TOKENS = re.compile(
+    rf"(?<![a-z])({_NO_TOKENS})(?![a-z])[^/]*$|(?<![^/])({_NO_TOKENS})/", re.IGNORECASE
+)
+"""Names of what trainers and tokenizing scripts leave beside tokens, often as integers of the same type."""
+_MOST_NAMED = 4
 
 
 class _Described(Struct, frozen=True):
@@ -61,7 +72,7 @@ class Tokens:
     def select(
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
-        chosen = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
+        chosen, warnings = _of_tokens(names, parsing)
         refuse_mixed_splits(chosen, parsing)
         described = _described(names, chosen, read)
         claims = {"--dtype": parsing.dtype, DESCRIPTION: described.dtype}
@@ -71,7 +82,7 @@ class Tokens:
             "context": parsing.context or described.context,
             "vocabulary": described.vocabulary,
         }
-        return Selection(chosen, settings)
+        return Selection(chosen, settings, warnings)
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -99,6 +110,45 @@ class _Samples:
 
     def __getitem__(self, row: int, /) -> Sample:
         return {"tokens": self._rows[row].astype(np.int64)}
+
+
+def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[str]]:
+    """The files that hold tokens, and what is told of that choice. Only names can tell: all of them hold integers."""
+    files = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
+    indexed = {f"{name.removesuffix('.idx')}.bin" for name in names if name.endswith(".idx")}
+    asked = " ".join(parsing.include).lower()
+
+    def is_beside(name: str) -> bool:
+        found = _BESIDE_TOKENS.search(name)
+        return bool(found and (found[1] or found[2]).lower() not in asked and name not in indexed)
+
+    chosen = [name for name in files if not is_beside(name)] or files
+    warnings = []
+    if beside := sorted(set(files) - set(chosen)):
+        warnings.append(
+            f"Named like indexes, masks or weights, and not read as tokens: {first_of(beside, 2)}. If they are tokens, "
+            "name them and the others with --include."
+        )
+    kinds = sorted({re.sub(r"\d+", "0", name): name for name in reversed(chosen)}.values())
+    if len(kinds) > 1 and not parsing.include and not indexed.issuperset(chosen):
+        warnings.append(
+            f"Files of unlike names are all read as tokens: {first_of(kinds, _MOST_NAMED)}. If some hold something else, "
+            "choose with --include."
+        )
+    return chosen, warnings
+
+
+def fields_in(
+    name: str, head: bytes, size_bytes: int, settings: dict[str, Any]
+) -> tuple[Field, ...]:
+    """The fields of a file that begins so; none if it has no sample."""
+    layout = _layout(name, head, size_bytes, settings["dtype"])
+    width = _width(name, layout, settings["context"])
+    return _fields(layout, width) if layout.tokens >= width else ()
+
+
+def _fields(layout: _Layout, width: int) -> tuple[Field, ...]:
+    return (Field("tokens", f"{layout.dtype.name}[{width}]"),)
 
 
 def _described(names: Sequence[str], chosen: list[str], read: Callable[[str], bytes]) -> _Described:
@@ -170,7 +220,7 @@ def _walk(
             f"The last {rest:,} tokens of {name} do not fill a sample of {width:,}, and are not read."
         )
     tally.found.note = {"dtype": layout.dtype.str, "width": width}
-    tally.found.fields = (Field("tokens", f"{layout.dtype.name}[{width}]"),)
+    tally.found.fields = _fields(layout, width)
 
 
 def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layout:

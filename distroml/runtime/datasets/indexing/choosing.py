@@ -24,7 +24,7 @@ _BESIDE_DATA: Final = re.compile(
     r"(?:^|/)(?:"
     r"(?:readme|licen[cs]e|copying|notice|changelog|citation|(?:md5|sha\d+)sums?|checksums)(?:\.(?:md|txt|rst|cff))?"
     r"|_success|_(?:common_)?metadata|_(?:started|committed)_\d+|thumbs\.db|desktop\.ini"
-    r"|(?:_temporary|_delta_log|__macosx|__pycache__)/.*"
+    r"|(?:_temporary|_delta_log|_spark_metadata|__macosx|__pycache__)/.*"
     r"|[^/]*(?:\.(?:crc|md5|sha\d+|lock|tmp|part|bak|crdownload|incomplete)|~|_\$folder\$)|~\$[^/]*"
     r"|(?:dataset_(?:infos?|dict)|state|index|tokens|meta(?:data)?|manifest|config|schema|stats|sizes|tokenizer(?:_config)?)\.json"
     r")$",

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.fields import index_warnings
+from distroml.runtime.datasets.formats import partitions
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.index import (
     CHUNK_ROW,
@@ -95,6 +96,7 @@ def _summary(plan: Plan, remarks: Remarks) -> Summary:
     for name, found in sorted(remarks.schemas, key=lambda one: one[0]):
         schemas.setdefault(found, name)
     fields, settings = format_named(plan.format).settle(plan.settings, schemas)
+    fields, settings = partitions.settled(plan.format, plan.settings, fields, settings)
     return Summary(
         format=plan.format,
         fields=fields,

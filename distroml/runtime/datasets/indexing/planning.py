@@ -11,12 +11,12 @@ from msgspec import Struct
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import encodings
+from distroml.runtime.datasets.formats import encodings, partitions
 from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import name_problem
-from distroml.runtime.datasets.indexing import choosing
+from distroml.runtime.datasets.indexing import cards, choosing, comparing, naming
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.streams import once_back, read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
@@ -24,7 +24,15 @@ from distroml.runtime.datasets.stores.interface import DataStore, Listed
 MAX_FILES = 10_000_000
 MAX_MANIFEST_BYTES = 2**28
 
-_OF_ALL_FORMATS: Final = ("format", "include", "exclude", "on_error", "chunk_bytes")
+_OF_ALL_FORMATS: Final = (
+    "format",
+    "include",
+    "exclude",
+    "on_error",
+    "chunk_bytes",
+    "partitions",
+    "missing_shards",
+)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -61,7 +69,18 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
     )
     files = [_checked(store, name, by_name) for name in sorted(set(selection.names))]
     used = {*selection.names, *manifests}
-    warnings = [*choice.warnings]
+    names = [file.name for file in files]
+    card = by_name.get(cards.CARD)
+    has_card = card is not None and card.size_bytes <= cards.MAX_CARD_BYTES
+    of_folders, about_folders = partitions.settings_of(names, format.name, parsing)
+    warnings = [
+        *(cards.check(_whole(store, cards.CARD, by_name), names, parsing) if has_card else ()),
+        *naming.check_splits(names, format.name, parsing),
+        *naming.check_complete(names, list(by_name), format.name, parsing),
+        *choice.warnings,
+        *selection.warnings,
+        *about_folders,
+    ]
     if passed_over := [file for file in matching if file.name not in used]:
         warnings.append(f"Passed over, as no samples of {format.name}: {some(passed_over)}.")
     if twins := choosing.twins(files):
@@ -69,9 +88,9 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
             f"Read as well as the file of the same name beside it: {some(twins)}. If that is a copy, its samples "
             "count twice; leave it out with --exclude."
         )
-    return Plan(
-        format=format.name, files=files, settings=selection.settings, warnings=tuple(warnings)
-    )
+    settings = selection.settings | of_folders
+    comparing.look_ahead(store, files, format.name, settings, parsing)
+    return Plan(format=format.name, files=files, settings=settings, warnings=tuple(warnings))
 
 
 def _listed(store: DataStore) -> list[Listed]:

@@ -1,0 +1,91 @@
+"""Signs that a table's quotes and backslashes mean something else than usual, and what is told of them. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats.csv_layout import Dialect
+
+_ESCAPE: Final = re.compile(rb"\\[\\\"'tnr,;|\t\n\r]")
+_NEEDLESS_QUOTES: Final = re.compile(rb'(?<![^\t\r\n])"[^"\t\r\n]+"(?![^\t\r\n])')
+
+
+@dataclass
+class Signs:
+    """What a pass over a file has met."""
+
+    escaped_quotes: bool = False
+    escapes: bool = False
+    other_backslashes: bool = False
+    """Such as no program leaves that escapes."""
+    needless_quotes: bool = False
+    """Around a value between tabs, where they may as well be a quotation."""
+    joined_line: int = 0
+    """Where quotes first make one row of lines that could each be a row."""
+
+    def see(self, data: bytes, dialect: Dialect) -> None:
+        if b"\\" in data:
+            rest, count = _ESCAPE.subn(b"", data)
+            self.escapes |= count > 0
+            self.other_backslashes |= b"\\" in rest.replace(b"\\N", b"")
+            self.escaped_quotes |= f"\\{dialect.quote}".encode() in data
+        if dialect.delimiter == "\t" and not self.needless_quotes and b'"' in data:
+            self.needless_quotes = _NEEDLESS_QUOTES.search(data) is not None
+
+    @property
+    def only_escapes(self) -> bool:
+        return self.escapes and not self.other_backslashes
+
+
+def others(usual: Dialect, signs: Signs, parsing: Parsing) -> list[Dialect]:
+    """What is worth trying where the usual dialect leaves rows broken or joined; the likeliest first."""
+    found = []
+    if parsing.escape is None and usual.has_quotes and signs.escaped_quotes:
+        found.append(usual._replace(escape="quoted"))
+    # Between tabs, some programs put values into quotes, and to others a quote is a character like any other.
+    if parsing.quote is None and usual.delimiter == "\t" and usual.escape != "quoted":
+        usual = usual._replace(has_quotes=False)
+        found.append(usual)
+    # As MySQL writes. Where broken rows are expected, a text that ends with a backslash could swallow one instead.
+    is_dump = usual.delimiter == "\t" and parsing.on_error == "refuse" and signs.only_escapes
+    if parsing.escape is None and is_dump:
+        found.append(usual._replace(escape="all"))
+    return found
+
+
+def guesses(dialect: Dialect, signs: Signs, parsing: Parsing) -> list[str]:
+    """Sentences about what no option has decided, and could be otherwise."""
+    told = []
+    if parsing.quote is None and (guess := _of_quotes(dialect, signs)):
+        told.append(guess)
+    if parsing.escape is None and dialect.escape != "none":
+        where = "quoted values" if dialect.escape == "quoted" else "all values"
+        told.append(
+            f"a backslash is read as an escape in {where}. If it is an ordinary character, give --escape none."
+        )
+    elif parsing.escape is None and signs.only_escapes:
+        told.append(
+            "its backslashes look like escapes, and are kept. If they are, give --escape all (MySQL, PostgreSQL, "
+            "Python) or --escape quoted (Spark)."
+        )
+    return told
+
+
+def _of_quotes(dialect: Dialect, signs: Signs) -> str:
+    if not dialect.has_quotes:
+        return (
+            "quotes are read as ordinary characters. If they enclose values, give --quote double."
+        )
+    if dialect.quote == "'":
+        return "single quotes enclose values, as in the first line. If they are text, give --quote double."
+    if signs.joined_line:
+        return (
+            f"quotes make one row of several lines, first in line {signs.joined_line}. If each line is a row, give "
+            "--quote none."
+        )
+    if signs.needless_quotes:
+        return "quotes around whole values are taken off. If they are a part of the text, give --quote none."
+    return ""

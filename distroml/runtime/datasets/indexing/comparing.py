@@ -1,0 +1,119 @@
+"""Files that do not fit each other are refused early: by their headers and footers, and then as they are scanned.
+
+Only what the merge would refuse as well is refused here.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import compression, csv_layout, csv_values, detection, tokens
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.indexing.streams import read_range
+from distroml.runtime.datasets.stores.interface import DataStore, Listed
+
+MAX_LOOKS = 256
+"""Files whose fields are looked at before any is scanned; each costs a request."""
+MAX_SCHEMAS = 256
+"""Different sets of fields that are compared before the merge; each new one is compared with all before it."""
+
+_LOOKS_IN_FLIGHT: Final = 16
+_SHARE: Final = 8
+"""The looks read at most one byte in so many."""
+
+_Fields = tuple[Field, ...]
+
+
+class Comparison:
+    """The fields of the files that one process has seen."""
+
+    def __init__(self, format: str, settings: dict[str, Any]) -> None:
+        self._format, self._settings = format, settings
+        self._schemas: dict[_Fields, str] = {}
+
+    def add(self, schemas: Iterable[tuple[str, _Fields]], *, has_all_before: bool = False) -> None:
+        """Raise ``InvalidDataset`` if these files, which come in the order of their names, do not fit.
+
+        Args:
+            has_all_before: no earlier file was left to others. Only then is it known which fields of JSON are new.
+        """
+        before = len(self._schemas)
+        for name, fields in schemas:
+            if fields and len(self._schemas) < MAX_SCHEMAS:
+                self._schemas.setdefault(fields, name)
+        if len(self._schemas) == before:
+            return
+        if self._format == "csv":  # what its numbers mean may be settled by any later file
+            csv_values.check_columns(self._schemas)
+        elif self._format != "jsonl" or has_all_before:
+            format_named(self._format).settle(self._settings, self._schemas)
+
+
+def look_ahead(
+    store: DataStore,
+    files: Sequence[Listed],
+    format: str,
+    settings: dict[str, Any],
+    parsing: Parsing,
+) -> None:
+    """Compare what some files, spread evenly from the first to the last, say of their fields.
+
+    Not where broken files are left out, since only its scan shows whether a file counts.
+    """
+    count = min(
+        MAX_LOOKS, len(files), sum(one.size_bytes for one in files) // (_SHARE * HEAD_BYTES)
+    )
+    if (
+        count < 2
+        or parsing.on_error == "skip"
+        or format not in ("csv", "tokens", "parquet", "arrow")
+    ):
+        return
+    picked = [files[at * (len(files) - 1) // (count - 1)] for at in range(count)]
+
+    def look(file: Listed) -> tuple[str, _Fields]:
+        offset = max(file.size_bytes - HEAD_BYTES, 0) if format == "parquet" else 0
+        data = read_range(store, file, offset, HEAD_BYTES) if file.size_bytes else b""
+        try:
+            return file.name, _fields_in(file, data, format, settings, parsing)
+        except (InvalidDataset, ValueError):
+            return file.name, ()  # its scan says what is wrong, if anything is
+
+    with ThreadPoolExecutor(_LOOKS_IN_FLIGHT, "dataset-look") as threads:
+        Comparison(format, settings).add(threads.map(look, picked))
+
+
+def _fields_in(
+    file: Listed, data: bytes, format: str, settings: dict[str, Any], parsing: Parsing
+) -> _Fields:
+    """The fields of a file by its first bytes, or Parquet's last; none where these do not tell for sure."""
+    if format == "csv":
+        return _columns_in(file.name, detection.unpacked_head(data), parsing)
+    if format == "tokens":
+        is_packed = compression.codec_of(data)
+        return () if is_packed else tokens.fields_in(file.name, data, file.size_bytes, settings)
+    from distroml.runtime.datasets.formats import tables  # needs pyarrow
+
+    return tables.fields_in_footer(data) if format == "parquet" else tables.fields_in_head(data)
+
+
+def _columns_in(name: str, head: bytes, parsing: Parsing) -> _Fields:
+    lines = io.BytesIO(head[: head.rfind(b"\n") + 1])
+    scanned = format_named("csv").scan(name, lines, replace(parsing, on_error="skip"), {})
+    if scanned.warnings or sum(cut.rows for cut in scanned.cuts) < 2:
+        return ()
+    # Whether a column without a name is one may show only in later rows.
+    return tuple(
+        Field(one.name, "")
+        for at, one in enumerate(scanned.fields)
+        if one.name != csv_layout.unnamed(at)
+    )
