@@ -44,7 +44,8 @@ BROUGHT: Final[dict[int, str]] = {
     "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
     9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
     10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
-    "keep, limits that projects share, more options for reading datasets, and stored files that name their project and count after their job is removed",
+    "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
+    "and count after their job is removed",
 }
 
 COMMANDS: Final[dict[str, int]] = {

@@ -194,9 +194,9 @@ def test_what_is_left_out_of_an_array_would_move_what_follows() -> None:
 
 
 def _struct(name: str) -> Any:
-    from distroml import model, spec
+    from distroml import datasets, model, spec
 
-    places = (c, model, spec, msgspec, ClusterState)
+    places = (c, model, spec, datasets, msgspec, ClusterState)
     return (
         ClusterState
         if name == "ClusterState"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from distroml import commands as c
 from distroml.accounts import Role
 from distroml.commands.datasets import FinishDatasetTask
+from distroml.dataset_tasks import ORDER_VARIABLE
 from distroml.datasets import Parsing
 from distroml.runtime.datasets.index import decode
 from tests.builders import checkpoint
@@ -271,6 +272,16 @@ class TestJobs:
         assert "data-cache-bytes" in refused.json["detail"]
         node.reports["a"] = replace(seen, report=replace(seen.report, data_cache_bytes=2**30))
         assert pins(await post(api, "/api/jobs", {"dataset": "wiki"})) == [("wiki@1", 1.0)]
+
+
+async def test_newer_options_of_reading_wait_for_the_upgrade(api: Api, node: MemoryNode) -> None:
+    at_level(node, 9)
+    refused = (await post(api, "/api/datasets", WIKI | {"parsing": {"quote": "none"}})).json
+    assert (refused["type"], refused["field"]) == ("/problems/not-built", "parsing.quote")
+    job_id = (await post(api, "/api/datasets", WIKI)).json["job_id"]
+    told = node.state().jobs[job_id].spec.env[ORDER_VARIABLE]
+    assert "chunk_bytes" in told
+    assert "quote" not in told
 
 
 async def test_a_cluster_that_is_being_upgraded(api: Api, node: MemoryNode) -> None:
