@@ -44,6 +44,8 @@ def collate(samples: Sequence[Any], dtypes: Dtypes = None) -> Any:
         return torch.stack(list(samples)) if is_even else list(samples)
     if (stacked := _stacked(samples, None if isinstance(dtypes, dict) else dtypes)) is None:
         return list(samples)
+    if stacked.dtype == np.uint64:  # numpy has two types of that name, and torch takes one
+        stacked = stacked.view(np.uint64)
     return torch.from_numpy(stacked) if torch else stacked
 
 

@@ -121,8 +121,10 @@ class Pairing:
                 f"dataset_options.{option}, or make numbers of it with dataset_options.transform."
             )
         dtype = self.dtypes.get(name, numbers.dtype)
-        if dtype == np.uint64 and not isinstance(value, np.ndarray) and numbers.min(initial=0) >= 0:
-            return np.asarray(value, dtype)
+        if dtype == np.uint64 and numbers.min(initial=0) >= 0:
+            is_numpy = isinstance(value, np.ndarray | np.generic)  # also where int64 would do
+            if not is_numpy or numbers.max(initial=0) >= 2**63:
+                return np.array(value, np.uint64).view(np.uint64)
         return numbers.astype(np.float32 if "f" in (dtype.kind, numbers.dtype.kind) else np.int64)
 
     def _picture(self, image: NDArray[np.uint8]) -> NDArray[np.float32]:
@@ -157,9 +159,17 @@ def is_tokens(numbers: NDArray[Any]) -> bool:
 
 def stacked(pairs: list[Pair]) -> tuple[torch.Tensor, torch.Tensor]:
     """One batch. A transform may give whole numbers among floats, so a part is float32 unless all of it is integers."""
-    parts = [np.stack(part) for part in zip(*pairs, strict=True)]
-    inputs, targets = (one.astype(np.float32) if one.dtype == np.float64 else one for one in parts)
-    return torch.from_numpy(inputs), torch.from_numpy(targets)
+    inputs, targets = (torch.from_numpy(_stacked(part)) for part in zip(*pairs, strict=True))
+    return inputs, targets
+
+
+def _stacked(parts: tuple[NDArray[Any], ...]) -> NDArray[Any]:
+    found = np.stack(parts)
+    if found.dtype != np.float64:
+        return found
+    if all(one.dtype.kind != "f" for one in parts) and found.min(initial=0) >= 0:
+        return np.stack(parts, dtype=np.uint64, casting="unsafe")  # int64 beside uint64
+    return found.astype(np.float32)
 
 
 def _is_image(value: object) -> bool:
