@@ -180,6 +180,6 @@ $(STAMP): pyproject.toml constraints.txt
 
 # Only tests need these, so the demo does not wait for them.
 $(FRAMEWORKS_STAMP): $(STAMP)
-	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, Lightning) ..."
+	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, Lightning, Polars) ..."
 	@$(INSTALL) -e '.[frameworks]'
 	@touch $@

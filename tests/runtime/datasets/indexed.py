@@ -10,6 +10,7 @@ from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Sample
 from distroml.runtime.datasets.index import Index, decode, encode
 from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
 
@@ -28,6 +29,15 @@ def samples_of(directory: Path, index: Index | None = None, **parsing: Any) -> l
         rows = rows_of(index, chunk, data, supply.fetch(shared) if shared else b"")
         samples += [rows[row] for row in range(count)]
     return samples
+
+
+def member_of(directory: Path, **parsing: Any) -> Member:
+    supply = DirectSupply(LocalStore(directory))
+    return Member(directory.name, index_of(directory, **parsing), supply)
+
+
+def dataset_of(directory: Path, **parsing: Any) -> Dataset:
+    return Dataset([member_of(directory, **parsing)])
 
 
 def types_of(index: Index) -> dict[str, str]:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -19,7 +20,7 @@ import pytest
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats.arrow_framing import blocks_of
-from distroml.runtime.datasets.index import encode
+from distroml.runtime.datasets.index import encode, hash_of
 from tests.runtime.datasets.indexed import index_of, samples_of, types_of
 from tests.runtime.datasets.samples import image_bytes
 
@@ -131,11 +132,45 @@ def test_the_values_of_all_types(write: Write, rows: int, tmp_path: Path) -> Non
             assert types_of(index)[name] == type
 
 
-def test_tensors_have_their_shape(write: Write, tmp_path: Path) -> None:
-    tensors = np.arange(12, dtype=np.float32).reshape(2, 2, 3)
-    write(tmp_path / "a", pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(tensors)}))
-    assert column_of(tmp_path, "x") == [plain(one) for one in tensors]
-    assert types_of(index_of(tmp_path)) == {"x": "float32[2, 3]"}
+@pytest.mark.parametrize("axes", [None, [0, 1, 2], [2, 0, 1]])
+def test_tensors_have_their_shape(write: Write, axes: list[int] | None, tmp_path: Path) -> None:
+    stored = np.arange(24, dtype=np.float32).reshape(2, 3, 4)
+    kind = pa.fixed_shape_tensor(pa.float32(), stored.shape, permutation=axes)
+    rows = pa.array([stored.ravel().tolist(), [None] * 24], kind.storage_type)
+    write(tmp_path / "a", pa.table({"x": kind.wrap_array(rows)}))
+    tensor = stored.transpose(axes or [0, 1, 2])
+    assert column_of(tmp_path, "x") == [plain(tensor), np.full(tensor.shape, None).tolist()]
+    assert types_of(index_of(tmp_path)) == {"x": f"float32{list(tensor.shape)}"}
+
+
+@pytest.mark.parametrize("axes", [None, [1, 0]])
+def test_tensors_of_any_shape(axes: list[int] | None, tmp_path: Path) -> None:
+    kind = pa.struct({"data": pa.list_(pa.int8()), "shape": pa.list_(pa.int32(), 2)})
+    described = {
+        "ARROW:extension:name": "arrow.variable_shape_tensor",
+        "ARROW:extension:metadata": json.dumps({"permutation": axes} if axes else {}),
+    }
+    rows = pa.array([{"data": [1, 2, 3, 4, 5, 6], "shape": [2, 3]}], kind)
+    write_arrow(tmp_path / "a", pa.table([rows], pa.schema([pa.field("x", kind, True, described)])))
+    tensor = np.int8([[1, 2, 3], [4, 5, 6]]).transpose(axes or [0, 1])
+    assert column_of(tmp_path, "x") == [plain(tensor)]
+
+
+def test_rarer_types_of_arrow(tmp_path: Path) -> None:
+    columns = {
+        "flag": pa.bool8().wrap_array(pa.array([2], pa.int8())),
+        "day": pa.array([NOON.date()], pa.date64()),
+        "codes": pa.ListArray.from_arrays([0, 2], pa.array([5, 6], pa.int8()).dictionary_encode()),
+        "twice": pa.array([[("a", 1), ("a", 2)]], pa.map_(pa.string(), pa.int8())),
+    }
+    write_arrow(tmp_path / "a", pa.table(columns))
+    [sample] = samples_of(tmp_path)
+    assert sample.pop("flag") is True
+    assert plain(sample) == {
+        "day": "2024-02-29",
+        "codes": ("int8", [5, 6]),
+        "twice": [("a", 1), ("a", 2)],
+    }
 
 
 def test_the_longest_samples(write: Write, tmp_path: Path) -> None:
@@ -184,11 +219,52 @@ def test_files_may_differ_in_how_they_store_the_same_fields(write: Write, tmp_pa
 
 
 @pytest.mark.parametrize(
+    ("one", "other", "type"),
+    [
+        ([{"a": None, "b": "x"}], [{"b": None, "a": 1}], "{a: int64, b: string}"),
+        ([[{"a": []}]], [[{"a": ["x"]}]], "{a: string[]}[]"),
+        ([[[]]], [[["x"]]], "string[][]"),
+        (pa.array([1], pa.int8()), [2**40], "int64"),
+        ([1], [0.5], "float64"),
+        (pa.array([[1]], pa.list_(pa.int32())), [[2]], "int64[]"),
+        (pa.array([NOON], pa.timestamp("ms")), [NOON], "timestamp[ms]"),
+    ],
+)
+def test_types_that_fit_each_other(
+    write: Write, one: Any, other: Any, type: str, tmp_path: Path
+) -> None:
+    write(tmp_path / "a", pa.table({"x": one}))
+    write(tmp_path / "b", pa.table({"x": other}))
+    assert types_of(index_of(tmp_path)) == {"x": type}
+    first, second = (np.asarray(sample["x"]).dtype.str for sample in samples_of(tmp_path))
+    assert first == second or not type.startswith(("int", "float"))
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ([{"a": 1}], [{"b": 1}]),
+        ([{"a": [1]}], [{"a": ["x"]}]),
+        ([[]], [NOON]),
+        ([1], [True]),
+        ([-1], pa.array([1], pa.uint64())),
+        ([NOON], pa.array([NOON], pa.timestamp("us", "UTC"))),
+    ],
+)
+def test_types_that_do_not(one: Any, other: Any, tmp_path: Path) -> None:
+    write_arrow(tmp_path / "a", pa.table({"x": one}))
+    write_arrow(tmp_path / "b", pa.table({"x": other}))
+    with pytest.raises(InvalidDataset, match=r"'x' is .* in one and .* in the other"):
+        index_of(tmp_path)
+
+
+@pytest.mark.parametrize(
     ("other", "said"),
     [
         (pa.table({"n": ["1"]}), r"'a\..*'b\..*'n' is int64 in one and string in the other"),
         (pa.table({"n": [1], "more": [2]}), "only one of them has 'more'"),
         (pa.table([[1], [2]], ["n", "n"]), "several columns of the name 'n'"),
+        (pa.table({"n": pa.StructArray.from_arrays([[1], [2]], "aa")}), "several members"),
     ],
 )
 def test_other_fields_are_refused(write: Write, other: pa.Table, said: str, tmp_path: Path) -> None:
@@ -209,6 +285,64 @@ class TestParquet:
             for part in (WORDS[:0], WORDS[:40], WORDS[:0], WORDS[40:]):
                 writer.write_table(part)
         assert samples_of(tmp_path) == samples_of(tmp_path, chunk_bytes=256) == WORDS.to_pylist()
+
+    @pytest.mark.parametrize("chunk_bytes", [256, 2**20])
+    def test_an_early_parquet_mr_that_understates_lengths(
+        self, chunk_bytes: int, tmp_path: Path
+    ) -> None:
+        table = pa.table({"word": [f"word number {at:03}" for at in range(96)]})
+        options = {"compression": None, "store_schema": False, "write_statistics": False}
+        write_parquet(tmp_path / "a", table, 32, **options)
+        file = tmp_path / "a.parquet"
+        data, about = file.read_bytes(), pq.read_metadata(file)
+        length, writer = about.row_group(0).column(0).total_compressed_size, about.created_by
+        true, told = (bytes([2 * one & 127 | 128, 2 * one >> 7]) for one in (length, length - 12))
+        begin = len(data) - 8 - about.serialized_size
+        early = "parquet-mr version 1.1.0".ljust(len(writer))
+        footer = data[begin:].replace(true, told).replace(writer.encode(), early.encode())
+        file.write_bytes(data[:begin] + footer)
+        assert pq.read_metadata(file).row_group(2).column(0).total_compressed_size == length - 12
+        index = index_of(tmp_path, chunk_bytes=chunk_bytes)
+        assert samples_of(tmp_path, index) == pq.read_table(file).to_pylist() == table.to_pylist()
+
+        first = index.chunks[0]  # as it was cut by the lengths in the footer
+        first["length"] -= 12
+        first["hash"] = hash_of(data[: first["length"]])
+        with pytest.raises(InvalidDataset, match=r"early parquet-mr.*Register the files again"):
+            samples_of(tmp_path, index)
+
+    def test_timestamps_of_96_bits_keep_years_and_nanoseconds(self, tmp_path: Path) -> None:
+        times = [datetime.datetime.max, None, datetime.datetime(1, 1, 1), NOON]
+        kind = pa.map_(pa.string(), pa.timestamp("us"))
+        columns = {
+            "at": times,
+            "deep": [{"n": 1, "all": [one]} if one else None for one in times],
+            "map": pa.array([[("k", one)] if one else None for one in times], kind),
+            "fine": pa.array([1, 2, 3, 4], pa.timestamp("ns")),
+        }
+        options = {"use_deprecated_int96_timestamps": True, "use_dictionary": False}
+        write_parquet(tmp_path / "a", pa.table(columns), 3, compression=None, **options)
+        last, file = struct.pack("<q", 86_399_999_999_000), tmp_path / "a.parquet"
+        file.write_bytes(file.read_bytes().replace(last, struct.pack("<q", 86_399_999_999_900)))
+        texts = [
+            "9999-12-31T23:59:59.999999900",
+            None,
+            "0001-01-01T00:00:00.000000000",
+            "2024-02-29T12:00:00.000000000",
+        ]
+        assert column_of(tmp_path, "at") == texts
+        assert column_of(tmp_path, "deep") == [one and {"n": 1, "all": [one]} for one in texts]
+        assert column_of(tmp_path, "map") == [one and {"k": one} for one in texts]
+        assert column_of(tmp_path, "fine")[0] == "1970-01-01T00:00:00.000000001"
+
+    def test_a_large_footer_is_parsed_once(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        write_parquet(tmp_path / "a", WORDS.replace_schema_metadata({"long": "x" * 2**20}), 5)
+        index, parsed = index_of(tmp_path, chunk_bytes=256), Mock(wraps=pq.read_metadata)
+        monkeypatch.setattr(pq, "read_metadata", parsed)
+        assert samples_of(tmp_path, index) == WORDS.to_pylist()
+        assert index.extent.chunks > parsed.call_count == 1
 
     def test_splits_in_the_names_of_files(self, tmp_path: Path) -> None:
         for split in ("train", "validation"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +31,7 @@ from distroml.runtime.training.run import Run
 from distroml.runtime.training.weighting.shares import IGNORED
 from distroml.runtime.worker.sources import resume
 from distroml.spec import convert_spec
-from tests.runtime.datasets.indexed import index_of
+from tests.runtime.datasets.indexed import dataset_of, index_of
 from tests.runtime.datasets.samples import CONTEXT, VOCABULARY, record, write_dataset
 
 SAMPLES = 33
@@ -72,6 +73,36 @@ def of_its_own_size(sample: dict[str, Any], seed: int, epoch: int, id: int) -> d
 
 
 # --- for adapters ---
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "feather", "csv"])
+def test_the_index_that_pandas_writes_is_an_input_only_by_name(suffix: str, tmp_path: Path) -> None:
+    import pandas as pd
+
+    frame = pd.DataFrame({"x": [0.5, 1.5, 2.5], "label": [0, 1, 1]}, index=[7, 3, 4])
+    frame.index.name = "row" if suffix == "feather" else None
+    getattr(frame, f"to_{suffix}")(tmp_path / f"a.{suffix}")
+    getattr(frame.reset_index(drop=True), f"to_{suffix}")(tmp_path / f"b.{suffix}")
+    dataset = dataset_of(tmp_path)
+    [name] = set(dataset[0]) - {"x", "label"}
+    assert f"index of the rows, as pandas writes it: {name!r}" in "".join(
+        dataset.members[0].index.summary.warnings
+    )
+    assert shaped(dataset, targets="label").batch(np.array([0, 4]))[0].tolist() == [[0.5], [1.5]]
+    named = shaped(dataset, inputs=f"x,{name}", targets="label")
+    assert named.batch(np.array([0]))[0].tolist() == [[0.5, 7]]
+
+
+def test_an_adapter_gets_the_types_of_the_fields(tmp_path: Path) -> None:
+    rows = [{"x": [1, 2], "y": 1, "id": 1}, {"x": [0.5, 2], "y": 0.5, "id": 2**64 - 1}]
+    (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    dataset, first = dataset_of(tmp_path), np.array([0])
+    batch = shaped(dataset, OwnForward).batch(first)
+    assert [one.dtype for one in batch.values()] == [torch.float32, torch.float32, torch.uint64]
+    pair = shaped(dataset, inputs="x", targets="y").batch(first)
+    assert [one.dtype for one in pair] == [torch.float32, torch.float32]
+    for data in (dataset, dataset.with_transform(dict)):
+        assert shaped(data, inputs="x", targets="id").batch(FIRST[:2])[1].tolist() == [1, 2**64 - 1]
 
 
 def test_the_default_forward_gets_pairs_of_tokens_images_and_tables(tmp_path: Path) -> None:
