@@ -25,6 +25,7 @@ from distroml.runtime.datasets.formats.arrow_framing import (
     excerpt,
     messages,
 )
+from distroml.runtime.datasets.formats.choosing import same_fields
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
@@ -49,7 +50,7 @@ class Arrow:
     ) -> Selection:
         chosen = saved.data_files(names, read, parsing)
         refuse_mixed_splits(chosen, parsing)
-        return Selection(chosen, tables.settings_of(chosen))
+        return Selection(chosen)
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -62,7 +63,7 @@ class Arrow:
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        return tables.settled(settings, fields)
+        return same_fields(fields), settings
 
     def decode(self, chunk: Chunk) -> Rows:
         if chunk.note.get(_BY_FOOTER):

@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import columns, int96, tables
+from distroml.runtime.datasets.formats.choosing import same_fields
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, read_exactly, scan_with
@@ -46,7 +47,7 @@ class Parquet:
                 "present state as plain Parquet, and register that."
             )
         refuse_mixed_splits(names, parsing)
-        return Selection(list(names), tables.settings_of(names))
+        return Selection(list(names))
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -56,7 +57,7 @@ class Parquet:
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        return tables.settled(settings, fields)
+        return same_fields(fields), settings
 
     def decode(self, chunk: Chunk) -> Rows:
         footer = _FOOTERS.parsed(chunk.shared)
