@@ -98,7 +98,7 @@ def test_the_splits_of_a_card_are_not_mixed_unasked(data_files: str) -> None:
     assert "several splits (fit, rest)" in told
     assert "--include 'in/a.jsonl'" in told
     assert read(files, include=("in/a.jsonl",)).column("n") == [0]
-    assert read(files, include=("in/a.jsonl", "in/b*")).column("n") == [0, 1]
+    assert read(files, include=("in/a.jsonl", "b.jsonl")).column("n") == [0, 1]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 import yaml
@@ -65,8 +65,8 @@ def check(card: bytes, names: Sequence[str], parsing: Parsing) -> list[str]:
     for group, files in present:
         splits.setdefault(group.split, set()).update(files)
         configs.setdefault(group.config, set()).update(files)
-    if listed and listed not in splits.values():
-        _refuse_unasked([group for group, _ in present], parsing)
+    if listed and listed not in splits.values() and not _has_includes(splits, parsing):
+        _refuse([group for group, _ in present])
     warnings = []
     if listed and listed not in configs.values() and not parsing.include:
         warnings.append(
@@ -89,7 +89,7 @@ def _groups(card: bytes) -> Iterator[_Group]:
     if front is None or "configs" not in front[1]:
         return
     for config in msgspec.convert(yaml.safe_load(front[1]), _Card).configs:
-        files = config.data_files or "**"
+        files = config.data_files or ("**" if config.data_dir else [])
         if isinstance(files, dict):
             files = [_Files(split, path) for split, path in files.items()]
         for one in [files] if isinstance(files, str) else files:
@@ -108,10 +108,18 @@ def _matching(patterns: list[str], names: Sequence[str]) -> list[str]:
     return [name for name in names if name.startswith(starts) and spec.match_file(name)]
 
 
-def _refuse_unasked(groups: list[_Group], parsing: Parsing) -> None:
-    asked = {pattern.removeprefix("./").removeprefix("/") for pattern in parsing.include}
-    if all(all_named([one.split], parsing) or not asked.isdisjoint(one.patterns) for one in groups):
-        return
+def _has_includes(splits: dict[str, set[str]], parsing: Parsing) -> bool:
+    """Whether for each split an ``include`` has its name, or picks files of no other."""
+    listed = set().union(*splits.values())
+    specs = (GitIgnoreSpec.from_lines([one.removeprefix("./")]) for one in parsing.include)
+    picks = [set(spec.match_files(listed)) for spec in specs]
+    return all(
+        all_named([split], parsing) or any(picked and picked <= files for picked in picks)
+        for split, files in splits.items()
+    )
+
+
+def _refuse(groups: list[_Group]) -> NoReturn:
     groups = sorted(groups, key=lambda one: (not one.split.startswith("train"), one.split))
     splits = first_of(list(dict.fromkeys(one.split for one in groups)), 2 * _MOST_NAMED)
     raise InvalidDataset(

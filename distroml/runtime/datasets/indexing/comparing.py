@@ -17,6 +17,7 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import compression, csv_layout, csv_values, detection, tokens
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.indexing.streams import read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
@@ -85,8 +86,8 @@ def look_ahead(
         data = read_range(store, file, offset, HEAD_BYTES) if file.size_bytes else b""
         try:
             return file.name, _fields_in(file, data, format, settings, parsing)
-        except (InvalidDataset, ValueError):
-            return file.name, ()  # its scan says what is wrong, if anything is
+        except Broken:
+            return file.name, ()  # its scan says what is wrong
 
     with ThreadPoolExecutor(_LOOKS_IN_FLIGHT, "dataset-look") as threads:
         Comparison(format, settings).add(threads.map(look, picked))
@@ -99,8 +100,8 @@ def _fields_in(
     if format == "csv":
         return _columns_in(file.name, detection.unpacked_head(data), parsing)
     if format == "tokens":
-        is_packed = compression.codec_of(data)
-        return () if is_packed else tokens.fields_in(file.name, data, file.size_bytes, settings)
+        is_other = not data or compression.codec_of(data) or detection.problem_of(data, format)
+        return () if is_other else tokens.fields_in(file.name, data, file.size_bytes, settings)
     from distroml.runtime.datasets.formats import tables  # needs pyarrow
 
     return tables.fields_in_footer(data) if format == "parquet" else tables.fields_in_head(data)
@@ -108,7 +109,10 @@ def _fields_in(
 
 def _columns_in(name: str, head: bytes, parsing: Parsing) -> _Fields:
     lines = io.BytesIO(head[: head.rfind(b"\n") + 1])
-    scanned = format_named("csv").scan(name, lines, replace(parsing, on_error="skip"), {})
+    try:
+        scanned = format_named("csv").scan(name, lines, replace(parsing, on_error="skip"), {})
+    except InvalidDataset:
+        return ()  # perhaps only because the rest is missing
     if scanned.warnings or sum(cut.rows for cut in scanned.cuts) < 2:
         return ()
     # Whether a column without a name is one may show only in later rows.

@@ -34,7 +34,9 @@ def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[st
             by_folder[folder].add(found[1])
     warnings = []
     for folder, named in by_folder.items():
-        if len(named) < 2 or splits.all_named(named, parsing):
+        if len(named) < 2 or splits.all_named(
+            [splits.word_of(one) or one for one in named], parsing
+        ):
             continue
         patterns = {split: posixpath.join(folder, f"{split}-*") for split in sorted(named)}
         words = set(map(splits.word_of, named))
