@@ -2,32 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
 from distroml.runtime.datasets.formats import columns, partitions, pictures
-from distroml.runtime.datasets.formats.choosing import same_fields
 from distroml.runtime.datasets.formats.interface import Chunk, Rows
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.tally import Broken, Tally, without_left_out
 from distroml.runtime.datasets.index import Field
 
 _SMALL_VALUE_BYTES = 8
-
-
-def settings_of(names: list[str] | Sequence[str]) -> dict[str, Any]:
-    return {}
-
-
-def settled(
-    settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
-) -> tuple[tuple[Field, ...], dict[str, Any]]:
-    return same_fields(fields), settings
 
 
 def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
