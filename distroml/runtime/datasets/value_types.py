@@ -34,6 +34,8 @@ class ValueType(Struct, frozen=True, omit_defaults=True):
     """Some values are stored as a narrower number."""
     is_large: bool = False
     """It has integers that int64 cannot hold, at any depth."""
+    is_empty: bool = False
+    """It has only nulls."""
 
     def __str__(self) -> str:
         if self.name == STRUCT:
@@ -49,6 +51,8 @@ class ValueType(Struct, frozen=True, omit_defaults=True):
 
 
 NULL: Final = ValueType("null")
+NO_FLOATS: Final = ValueType("float64", is_empty=True)
+"""What pandas makes of a column without values, whatever it is meant to hold."""
 
 
 def list_of(item: ValueType, name: str = ARRAY) -> ValueType:
@@ -61,8 +65,11 @@ def joined(one: ValueType, other: ValueType, *, is_strict: bool = False) -> Valu
     Args:
         is_strict: structs must have the same members, truth values are no numbers, and no part may be ``ANY``.
     """
-    if other in (one, NULL) or one == NULL:
-        return other if one == NULL else one
+    for vague in (NULL, NO_FLOATS):
+        if vague in (one, other):
+            return other if one == vague else one
+    if one == other:
+        return one
     is_large, names = one.is_large or other.is_large, {one.name, other.name}
     if names <= NUMBERS:
         name = _wider(one.name, other.name, is_strict)

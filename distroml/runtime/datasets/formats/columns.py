@@ -24,7 +24,14 @@ from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.value_types import MAP, STRUCT, ValueType, is_whole_decimal, list_of
+from distroml.runtime.datasets.value_types import (
+    MAP,
+    NO_FLOATS,
+    STRUCT,
+    ValueType,
+    is_whole_decimal,
+    list_of,
+)
 
 UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
 """What pyarrow raises for broken bytes."""
@@ -63,11 +70,13 @@ def fields_of(table: pa.Table, earlier: Sequence[Field] = ()) -> tuple[Field, ..
     schema = table.schema
     _refuse_twins(schema.names, "columns")
     features, indexes = features_of(schema), _indexes_of(schema)
-    large = {one.name for one in earlier if type_of(one).is_large}
+    before = {one.name: type_of(one) for one in earlier}
     fields = []
     for one, column in zip(schema, table.columns, strict=True):
         type = _typed(one.type, features.get(one.name))
-        if one.name in large or _is_large(column):
+        if type.name == NO_FLOATS.name and column.null_count == len(column):
+            type = before.get(one.name, NO_FLOATS)
+        elif before.get(one.name, type).is_large or _is_large(column):
             type = msgspec.structs.replace(type, is_large=True)
         fields.append(field_of(one.name, type, is_index=one.name in indexes))
     return tuple(fields)

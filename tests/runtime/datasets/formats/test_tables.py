@@ -226,6 +226,7 @@ def test_files_may_differ_in_how_they_store_the_same_fields(write: Write, tmp_pa
         ([[[]]], [[["x"]]], "string[][]"),
         (pa.array([1], pa.int8()), [2**40], "int64"),
         ([1], [0.5], "float64"),
+        (pa.array([None], pa.float64()), ["x"], "string"),
         (pa.array([[1]], pa.list_(pa.int32())), [[2]], "int64[]"),
         (pa.array([NOON], pa.timestamp("ms")), [NOON], "timestamp[ms]"),
     ],
@@ -247,6 +248,7 @@ def test_types_that_fit_each_other(
         ([{"a": [1]}], [{"a": ["x"]}]),
         ([[]], [NOON]),
         ([1], [True]),
+        ([0.5] + [None] * 90, ["x"]),
         ([-1], pa.array([1], pa.uint64())),
         ([NOON], pa.array([NOON], pa.timestamp("us", "UTC"))),
     ],
@@ -255,7 +257,7 @@ def test_types_that_do_not(one: Any, other: Any, tmp_path: Path) -> None:
     write_arrow(tmp_path / "a", pa.table({"x": one}))
     write_arrow(tmp_path / "b", pa.table({"x": other}))
     with pytest.raises(InvalidDataset, match=r"'x' is .* in one and .* in the other"):
-        index_of(tmp_path)
+        index_of(tmp_path, chunk_bytes=256)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,4 @@
-"""Generated tables, written by pyarrow, pandas, Polars and ``datasets``: samples and batches have what the writer reads back.
-
-``TABLE_SEEDS=500 pytest tests/runtime/datasets/formats/test_writers.py`` tries more.
-"""
+"""Generated tables, written by pyarrow, pandas, Polars and ``datasets``: samples and batches have what the writer reads back."""
 
 from __future__ import annotations
 
