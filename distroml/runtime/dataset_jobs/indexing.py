@@ -8,6 +8,7 @@ from distroml.dataset_tasks import PLAN_SUFFIX, Lot
 from distroml.datasets import Parsing
 from distroml.runtime.dataset_jobs.lots import cut_for_reading
 from distroml.runtime.dataset_jobs.rank import Rank, Reached
+from distroml.runtime.datasets.indexing.comparing import Comparison
 from distroml.runtime.datasets.indexing.parts import encode_part
 from distroml.runtime.datasets.indexing.planning import Plan, plan
 from distroml.runtime.datasets.indexing.scanning import scan
@@ -27,9 +28,14 @@ def index(rank: Rank, store: DataStore, parsing: Parsing) -> None:
         planned.files[lot.start : lot.stop]
         for lot in cut_for_reading([file.size_bytes for file in planned.files])
     ]
+    comparison, done = Comparison(planned.format, planned.settings), set[int]()
 
     def scanned(number: int, reached: Reached) -> Lot:
-        part = scan(store, planned, lots[number], parsing, lambda _, done: reached(done))
+        part = scan(
+            store, planned, lots[number], parsing, lambda _, size_bytes: reached(size_bytes)
+        )
+        comparison.add(part.remarks.schemas, has_all_before=len(done) == number)
+        done.add(number)
         return Lot(number=number, count=len(lots), parts=(encode_part(part),))
 
     sizes = [sum(file.size_bytes for file in lot) for lot in lots]

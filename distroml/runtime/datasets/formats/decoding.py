@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import compression
+from distroml.runtime.datasets.formats import compression, partitions
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
     Cut,
@@ -52,9 +52,8 @@ def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
     )
     format = format_named(summary.format)
     try:
-        if _PACKED in whole.note:
-            return widened(_unpacked_rows(format, whole), summary.fields)
-        return widened(format.decode(whole), summary.fields)
+        decoded = _unpacked_rows(format, whole) if _PACKED in whole.note else format.decode(whole)
+        return partitions.added(widened(decoded, summary.fields), format.name, whole)
     except compression.Damaged as error:
         raise InvalidDataset(f"{whole.file}: {error}.") from None
     # An index need not be trusted, and only the format knows what its notes mean.
