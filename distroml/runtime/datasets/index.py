@@ -28,6 +28,8 @@ from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
 HASH_BYTES: Final = 16
+PREPARED: Final = "samples"
+"""The format that only ``prepare`` writes and registers."""
 MAX_INDEX_BYTES = 2 * 1024**3
 """Limit on an index once it is unpacked."""
 MAX_FINDINGS = 100
@@ -88,6 +90,8 @@ class Field(Struct, frozen=True, gc=False, omit_defaults=True):
     """The type with its parts, where ``type`` does not say all. Older versions lack it."""
     is_index: bool = False
     """The files say that it numbers or names their rows. Like ``detail`` it follows from them, and is not in the digest."""
+    classes: tuple[str, ...] = ()
+    """The name of each label, where the files say them. Not in the digest either."""
 
 
 class Finding(Struct, frozen=True, gc=False):
@@ -216,7 +220,7 @@ def decode(data: bytes) -> Index:
         check_tables(packed.names, files, chunks, packed.notes)
         _check_plain(packed.summary.settings)
         index = Index(packed.summary, packed.names, files, chunks, packed.notes)
-        if packed.summary.format not in get_args(FormatName):
+        if packed.summary.format not in (*get_args(FormatName), PREPARED):
             raise ValueError(
                 f"this version does not know the format {packed.summary.format[:40]!r}"
             )

@@ -1,9 +1,15 @@
-"""Image files as arrays uint8 [height, width, 3], whichever format holds them."""
+"""Image files as arrays, whichever format holds them: uint8 [height, width, 3], unless the dataset wants them otherwise.
+
+Images lie at any depth of a sample, so formats do not hand the dataset's choice down: who asks for a sample sets it, with ``Taking``.
+"""
 
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,15 +25,66 @@ MAX_PIXELS = 80_000_000
 # Pillow knows many more, and starts other programs for some.
 _KINDS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "JPEG2000", "AVIF")
 _ORIENTATION = 0x0112
+SETTING: Final = "images"
+"""The key of ``Parsing.images`` in a dataset's settings. RGB is not written there."""
+FORMATS: Final = ("images", "webdataset", "parquet", "arrow", "mds")
+"""Those that can hold images."""
+_T = TypeVar("_T")
 
 
-def pixels_of(data: bytes) -> NDArray[np.uint8]:
-    """The image upright and in RGB; of an animation, its first frame.
+@dataclass
+class Taking:
+    """How images are taken, and what was met meanwhile.
+
+    Args:
+        how: as ``Parsing.images``.
+    """
+
+    how: str = "rgb"
+    losses: set[str] = field(default_factory=set)
+    """What RGB has not kept of the images that were checked."""
+    files: list[tuple[Any, bytes]] | None = None
+    """If it is a list, it gets each decoded image with its file."""
+
+    def run(self, work: Callable[..., _T], *arguments: Any) -> _T:
+        token = _taking.set(self)
+        try:
+            return work(*arguments)
+        finally:
+            _taking.reset(token)
+
+
+_taking: ContextVar[Taking | None] = ContextVar("taking", default=None)
+
+
+def taking() -> Taking:
+    return _taking.get() or Taking()
+
+
+def settings_of(how: str | None) -> dict[str, Any]:
+    return {} if how in (None, "rgb") else {SETTING: how}
+
+
+def told(losses: Mapping[str, str]) -> list[str]:
+    """The warning about ``Taking.losses``, each with a file that has it; none without them."""
+    what = "; ".join(f"{loss} (first in {file})" for loss, file in sorted(losses.items()))
+    advice = "For masks, depth maps and the like, give --images stored."
+    return [f"Images are read as photographs, in RGB of 8 bits: {what}. {advice}"] if what else []
+
+
+def pixels_of(data: bytes) -> Any:
+    """By default the image upright and in RGB; of an animation, its first frame.
 
     Raises:
         Broken: these bytes are no whole image.
     """
-    return _decoded(data, least=False)
+    now = taking()
+    if now.how == "bytes":
+        return bytes(data)
+    pixels = _decoded(data, least=False)
+    if now.files is not None:
+        now.files.append((pixels, bytes(data)))
+    return pixels
 
 
 def check(data: bytes) -> None:
@@ -35,13 +92,44 @@ def check(data: bytes) -> None:
     _decoded(data, least=True)
 
 
-def raw_pixels_of(mode: str, width: int, height: int, data: bytes) -> NDArray[np.uint8]:
-    """The same for pixels that are not compressed."""
+def raw_pixels_of(mode: str, width: int, height: int, data: bytes) -> NDArray[Any]:
+    """The same for pixels that are not compressed. They have no file, so ``bytes`` gives them as stored."""
     _need_pillow()
     from PIL import Image
 
     _refuse_huge(width, height)
-    return _rgb_of(Image.frombytes(mode, (width, height), data))
+    image, now = Image.frombytes(mode, (width, height), data), taking()
+    if now.how != "rgb":
+        return _stored(image)
+    now.losses.update(_losses(image))
+    return _rgb_of(image)
+
+
+def _stored(image: Image) -> NDArray[Any]:
+    pixels = np.array(image)
+    if image.mode == "1":  # pillow's truth is 255, which torch does not take for 1
+        return np.not_equal(pixels.view(np.uint8), 0)
+    return pixels.astype(pixels.dtype.newbyteorder("="), copy=False)
+
+
+def _losses(image: Image) -> list[str]:
+    """What ``_rgb_of`` does not keep."""
+    if image.mode.startswith(("I", "F")):
+        return ["16-bit, 32-bit and float values are scaled to 8 bits"]
+    found = ["the numbers of a palette become its colours"] if image.mode in ("P", "PA") else []
+    if image.has_transparency_data and image.convert("RGBA").getchannel("A").getextrema()[0] != 255:
+        found.append("what is transparent is laid on white")
+    return found
+
+
+def _beyond_pillow(image: Image) -> str:
+    """What an image that is not yet loaded has, and pillow's array of it would not."""
+    if image.format != "MPO" and getattr(
+        image, "is_animated", False
+    ):  # a camera's MPO is one photo
+        return "several frames"
+    is_deep = any(";16" in str(tile[3]) for tile in getattr(image, "tile", ()))
+    return "colours of 16 bits" if is_deep and len(image.getbands()) > 1 else ""
 
 
 def _rgb_of(image: Image) -> NDArray[np.uint8]:
@@ -59,16 +147,24 @@ def _rgb_of(image: Image) -> NDArray[np.uint8]:
     return np.array(image if image.mode == "RGB" else image.convert("RGB"))
 
 
-def _decoded(data: bytes, *, least: bool) -> NDArray[np.uint8]:
+def _decoded(data: bytes, *, least: bool) -> NDArray[Any]:
     _need_pillow()
     from PIL import Image, UnidentifiedImageError
 
     try:
         image = Image.open(io.BytesIO(data), formats=_known_kinds())
         _refuse_huge(*image.size)
+        now, beyond = taking(), ""
         if least:
+            beyond = _beyond_pillow(image)
             image.draft(None, (1, 1))
+        if beyond and now.how == "stored":
+            raise Broken(f"the image has {beyond}, which only --images bytes keeps")
         image.load()
+        if now.how != "rgb":
+            return _stored(image)
+        if least:
+            now.losses.update(_losses(image), [f"{beyond} are not kept"] if beyond else [])
         return _rgb_of(_upright(image))
     except UnidentifiedImageError:
         raise Broken("it is no image of a known kind" if data else "the image is empty") from None

@@ -1,0 +1,133 @@
+"""What ``prepare`` writes where JSON Lines would change the samples: each as MessagePack, behind its length.
+
+Arrays keep their type and shape, and images are the files that they were. Nothing is pickled.
+"""
+
+from __future__ import annotations
+
+import io
+import struct
+from array import array
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, BinaryIO, Final
+
+import msgspec
+import numpy as np
+from msgspec.msgpack import Decoder, Ext
+
+from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats import pictures
+from distroml.runtime.datasets.formats.arrays import array_of
+from distroml.runtime.datasets.formats.interface import (
+    Chunk,
+    Format,
+    Rows,
+    Sample,
+    Scanned,
+    Selection,
+)
+from distroml.runtime.datasets.formats.tally import Tally, Tape, scan_with
+from distroml.runtime.datasets.index import PREPARED, Field
+from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
+
+MAGIC: Final = b"DistroML samples 1\n"
+FIELDS: Final = "fields"
+"""The setting with the fields of samples that no transform has changed."""
+
+_LENGTH: Final = struct.Struct("<Q")
+_ARRAY, _IMAGE = 1, 2
+_TYPES: Final = {_ARRAY: "array", _IMAGE: "image"}
+
+
+def record_of(sample: Sample, file_of: Callable[[Any], bytes | None]) -> bytes:
+    """``file_of`` gives the image file that an array was decoded from. Raises as msgspec's encoder does."""
+
+    def extension(value: Any) -> Any:
+        if (file := file_of(value)) is not None:
+            return Ext(_IMAGE, file)
+        if isinstance(value, np.generic):
+            return value.item()
+        if not hasattr(value, "__array__") and not hasattr(value, "__array_interface__"):
+            raise TypeError(f"it has a value of type {type(value).__name__}")
+        np.save(stream := io.BytesIO(), np.asarray(value), allow_pickle=False)
+        return Ext(_ARRAY, stream.getvalue())
+
+    data = msgspec.msgpack.encode(sample, enc_hook=extension)
+    return _LENGTH.pack(len(data)) + data
+
+
+def _value(code: int, data: memoryview) -> Any:
+    return (pictures.pixels_of if code == _IMAGE else array_of)(bytes(data))
+
+
+_decode: Final = Decoder(dict, ext_hook=_value).decode
+
+
+class Samples:
+    name = PREPARED
+    options: tuple[str, ...] = ()
+
+    def select(
+        self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
+    ) -> Selection:
+        return Selection(list(names))
+
+    def scan(
+        self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
+    ) -> Scanned:
+        return scan_with(partial(_walk, stream, FIELDS not in settings), name, stream, parsing)
+
+    def settle(
+        self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
+    ) -> tuple[tuple[Field, ...], dict[str, Any]]:
+        others = {key: one for key, one in settings.items() if key != FIELDS}
+        if FIELDS in settings:
+            return msgspec.convert(settings[FIELDS], tuple[Field, ...]), others
+        types: dict[str, ValueType] = {}
+        for one in (one for found in fields for one in found):
+            types[one.name] = joined(types.get(one.name, NULL), one.detail or NULL)
+        return _fields(types), others
+
+    def decode(self, chunk: Chunk) -> Rows:
+        return _Records(chunk.data)
+
+
+class _Records:
+    def __init__(self, data: bytes) -> None:
+        self._data, self._borders = memoryview(data), array("q", [0])
+        while (at := self._borders[-1]) < len(data):
+            self._borders.append(at + _LENGTH.size + int.from_bytes(data[at : at + 8], "little"))
+        self.size_bytes = len(data) + 8 * len(self._borders)
+
+    def __getitem__(self, row: int, /) -> Sample:
+        return _decode(self._data[self._borders[row] + _LENGTH.size : self._borders[row + 1]])
+
+
+def _walk(stream: BinaryIO, finds_types: bool, tally: Tally, size_bytes: int) -> None:
+    tape, end = Tape(stream, size_bytes), len(MAGIC)
+    tape.cut(end, tally)
+    plain: dict[str, Seen] = {}
+    types: dict[str, ValueType] = {}
+    while end < size_bytes:
+        begin = end + _LENGTH.size
+        end = begin + _LENGTH.unpack(tape.read(end, begin))[0]
+        tally.keep([end - begin])
+        sample = msgspec.msgpack.decode(tape.read(begin, end)) if finds_types else {}
+        for name, value in sample.items():
+            plain.setdefault(str(name), Seen()).see(value)
+            if isinstance(value, Ext | bytes):
+                kind = "bytes" if isinstance(value, bytes) else _TYPES[value.code]
+                types[str(name)] = joined(types.get(str(name), NULL), ValueType(kind))
+        if end - tape.start >= tally.chunk_bytes or end == size_bytes:
+            tape.cut(end, tally)
+    tally.found.fields = _fields(
+        {name: joined(types.get(name, NULL), one.value_type()) for name, one in plain.items()}
+    )
+
+
+def _fields(types: dict[str, ValueType]) -> tuple[Field, ...]:
+    return tuple(Field(name, str(one), one) for name, one in types.items())
+
+
+FORMAT: Format = Samples()

@@ -1,0 +1,162 @@
+"""Where unpacked chunks are kept: in memory up to a reader's budget, and beyond it in temporary files.
+
+The order says which chunks are in play, by their stored sizes, and cannot change. So it is their place that gives way.
+The files have no names: they go with their last chunk, or with the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import tempfile
+import threading
+import warnings
+import weakref
+from collections.abc import Callable
+from typing import Final, Protocol
+
+SEGMENT_BYTES = 256 * 1024**2
+"""Chunks share files of this size, so that thousands need few descriptors."""
+LARGE_BYTES = 16 * 1024**2
+LARGE_PARTS = 4
+"""Large chunks stay only while no more than this part of the budget is used: unpacking the next ones takes memory too."""
+MAPPED_BYTES = 64 * 1024**2
+"""Pages of mapped files are handed back to the kernel's cache when the process has gained so many."""
+
+_ALIGNMENT: Final = 64
+
+Write = Callable[[bytes], None]
+
+
+class Sliced(Protocol):
+    """Bytes, wherever they are."""
+
+    def __getitem__(self, part: slice, /) -> bytes: ...
+
+
+class _Segment:
+    def __init__(self, size_bytes: int) -> None:
+        self.descriptor, path = tempfile.mkstemp(prefix="distroml-")
+        weakref.finalize(self, os.close, self.descriptor).atexit = False  # threads may still write
+        os.unlink(path)
+        os.ftruncate(self.descriptor, size_bytes)
+        self.mapped = mmap.mmap(self.descriptor, size_bytes, access=mmap.ACCESS_READ)
+        self.used_bytes = 0
+
+
+class Spilled:
+    """A part of a temporary file."""
+
+    def __init__(self, segment: _Segment, offset: int, size_bytes: int) -> None:
+        self._segment, self._offset, self._size_bytes = segment, offset, size_bytes
+        self._written_bytes = 0
+
+    def write(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            count = os.pwrite(self._segment.descriptor, rest, self._offset + self._written_bytes)
+            self._written_bytes += count
+            rest = rest[count:]
+
+    def __getitem__(self, part: slice, /) -> bytes:
+        begin, end, _ = part.indices(self._size_bytes)
+        return os.pread(self._segment.descriptor, max(0, end - begin), self._offset + begin)
+
+    def mapped(self) -> memoryview:
+        return memoryview(self._segment.mapped)[self._offset : self._offset + self._size_bytes]
+
+
+class Budget:
+    """Of one reader. Thread-safe, but not across a fork."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
+        self._lock = threading.Lock()
+        self._taken: dict[int, int] = {}
+        """Bytes in memory, by the id of a ``Keeper``."""
+        self._segment: _Segment | None = None
+        self._maps: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+        self._trimmed_bytes = 0
+        self._has_disk = True
+
+    def keeper(self) -> Keeper:
+        keeper = Keeper(self)
+        self._taken[id(keeper)] = 0
+        weakref.finalize(keeper, self._taken.pop, id(keeper))
+        return keeper
+
+    def take(self, keeper: Keeper, size_bytes: int, *, is_large: bool) -> bool:
+        """Whether so many more bytes may stay in memory. They count as long as ``keeper`` lives."""
+        limit_bytes = self._limit_bytes // (LARGE_PARTS if is_large else 1)
+        with self._lock:
+            if self._has_disk and sum(self._taken.copy().values()) + size_bytes > limit_bytes:
+                return False
+            self._taken[id(keeper)] += size_bytes
+            return True
+
+    def spill(self, size_bytes: int, fill: Callable[[Write], None]) -> Spilled | None:
+        """What ``fill`` writes, in a file; None if that fails. Memory may yet suffice, so reading goes on."""
+        try:
+            spilled = self._reserved(size_bytes)
+            fill(spilled.write)
+        except OSError as error:
+            self._has_disk = False
+            warnings.warn(
+                f"Unpacked chunks cannot be written to a temporary file ({error.strerror}), so they stay in memory, beyond "
+                f"the budget of {self._limit_bytes:,} bytes. Set TMPDIR to a directory with room.",
+                stacklevel=1,
+            )
+            return None
+        return spilled
+
+    def trim(self) -> None:
+        """Call it now and then, such as between batches."""
+        if self._segment and _file_pages_bytes() > self._trimmed_bytes + MAPPED_BYTES:
+            with self._lock:
+                for mapped in self._maps:
+                    mapped.madvise(mmap.MADV_DONTNEED)
+            self._trimmed_bytes = _file_pages_bytes()
+
+    def _reserved(self, size_bytes: int) -> Spilled:
+        with self._lock:
+            segment = self._segment
+            if segment is None or segment.used_bytes + size_bytes > len(segment.mapped):
+                segment = self._segment = _Segment(max(SEGMENT_BYTES, size_bytes))
+                self._maps.add(segment.mapped)
+            offset = segment.used_bytes
+            segment.used_bytes += size_bytes + -size_bytes % _ALIGNMENT
+        return Spilled(segment, offset, size_bytes)
+
+
+class Keeper:
+    """Places what one chunk unpacks to. Without a budget all stays in memory."""
+
+    def __init__(self, budget: Budget | None = None) -> None:
+        self._budget = budget
+        self.unpacked_bytes = 0
+        """Of a file that is compressed as a whole; 0 for others."""
+
+    def stays(self, size_bytes: int) -> bool:
+        is_large = max(size_bytes, self.unpacked_bytes) > LARGE_BYTES
+        return self._budget is None or self._budget.take(self, size_bytes, is_large=is_large)
+
+    def spill(self, size_bytes: int, fill: Callable[[Write], None]) -> Spilled | None:
+        return self._budget.spill(size_bytes, fill) if self._budget else None
+
+    def kept(self, data: bytes) -> Sliced:
+        """For the bytes from which a format cuts its samples. Those of plain files are as large as the order expects."""
+        if not self.unpacked_bytes or self.stays(len(data)):
+            return data
+        return self.spill(len(data), lambda write: write(data)) or data
+
+    def mapped(self, data: bytes) -> bytes | memoryview:
+        """The same for a format that needs a buffer."""
+        return kept.mapped() if isinstance(kept := self.kept(data), Spilled) else data
+
+
+def _file_pages_bytes() -> int:
+    """Of this process; 0 where the system does not say."""
+    with contextlib.suppress(OSError), open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[2]) * mmap.PAGESIZE
+    return 0
