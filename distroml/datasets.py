@@ -102,6 +102,13 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         MissingShards,
         Meta(description="what happens where the names of files show that some are missing"),
     ] = "warn"
+    images: (
+        Annotated[
+            Literal["rgb", "stored", "bytes"],
+            Meta(description="as photographs (default), with their stored values, or as files"),
+        ]
+        | None
+    ) = None
 
 
 class Extent(Struct, frozen=True, gc=False, kw_only=True):

@@ -96,6 +96,7 @@ COMMANDS: Final[dict[str, int]] = {
     "ConfirmDeletions": 10,
     "BeginBackup": 10,
     "RecordBackup": 10,
+    "OpenDataset": 10,
 }
 """Commands that are newer than the first level."""
 
@@ -203,6 +204,9 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.files_read_at": 10,
     "ClusterState.refoundings": 10,
     "Job.restored": 10,
+    "Job.opened": 10,
+    "Job.lineage": 10,
+    "Parsing.images": 10,
     "JobSpec.node_selector": 10,
     "Node.failures": 10,
     "Job.ruled_out": 10,

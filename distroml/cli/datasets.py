@@ -55,6 +55,7 @@ class Reading:
         dtype: of tokens in .bin files, such as uint16.
         context: tokens that a sample predicts.
         chunk_bytes: size of the parts in which files are fetched and mixed; default: 1MiB.
+        images: rgb (default); stored: with their own channels and values, as masks need it; bytes: not decoded.
     """
 
     format: FormatName | None = None
@@ -74,6 +75,7 @@ class Reading:
     dtype: str | None = None
     context: int | None = None
     chunk_bytes: str | None = None
+    images: Literal["rgb", "stored", "bytes"] | None = None
 
     def keywords(self) -> Json:
         """As the client's method takes them."""

@@ -10,10 +10,11 @@ from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats.spilling import Keeper
 from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding
 
 Sample = dict[str, Any]
-"""Values are plain Python values, bytes or numpy arrays. A decoded image is an array uint8 [height, width, channels]."""
+"""Values are plain Python values, bytes or numpy arrays. A decoded image is an array, by default uint8 [height, width, 3]."""
 
 
 class BrokenFile(InvalidDataset):
@@ -61,10 +62,14 @@ class Scanned:
     fields: tuple[Field, ...] = ()
     longest: list[tuple[int, int]] = field(default_factory=list)
     """Size and number, within the file, of its largest samples."""
+    unpacked_bytes: int = 0
+    """The most that one of its chunks unpacks to; 0 where they are not compressed."""
     skipped: int = 0
     findings: list[Finding] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     """Sentences for whoever registers the file, such as what was detected and could be otherwise."""
+    image_losses: set[str] = field(default_factory=set)
+    """What RGB does not keep of its images."""
 
     def leave_out(
         self, name: str, line: int, reason: str, parsing: Parsing, unit: str = "line"
@@ -91,6 +96,8 @@ class Chunk:
     shared: bytes
     note: dict[str, Any]
     settings: dict[str, Any]
+    keeper: Keeper = field(default_factory=Keeper)
+    """What rows hold on to goes through it."""
 
 
 @dataclass(frozen=True)

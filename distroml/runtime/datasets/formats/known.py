@@ -9,6 +9,7 @@ from typing import Final, get_args
 from distroml.datasets import FormatName
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats.interface import Format
+from distroml.runtime.datasets.index import PREPARED
 
 NAMES: Final[tuple[str, ...]] = get_args(FormatName)
 _LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow"}
@@ -17,7 +18,7 @@ _LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow"}
 @functools.cache
 def format_named(name: str) -> Format:
     """Raises ``InvalidDataset`` where there is no such format, or its library is not installed."""
-    if name not in NAMES:
+    if name not in (*NAMES, PREPARED):
         raise InvalidDataset(f"There is no format {name!r}. These are known: {', '.join(NAMES)}.")
     try:
         found: Format = importlib.import_module(f"{__package__}.{name}").FORMAT

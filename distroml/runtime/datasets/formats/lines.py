@@ -237,6 +237,6 @@ class Records:
                 f"{chunk.file} has {len(ends)} samples in the chunk from line {chunk.detail} on, and its index says "
                 f"{chunk.rows}. Register the files again."
             )
-        self.data = data
+        self.data = chunk.keeper.kept(data)
         self.borders = array("q", bytes(8) + ends.tobytes())
         self.size_bytes = len(data) + 8 * len(self.borders)

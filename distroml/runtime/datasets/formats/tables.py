@@ -7,9 +7,11 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.formats import columns, partitions, pictures
 from distroml.runtime.datasets.formats.interface import Chunk, Rows
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.formats.spilled_tables import kept_table
 from distroml.runtime.datasets.formats.tally import Broken, Tally, without_left_out
 from distroml.runtime.datasets.index import Field
 
@@ -17,7 +19,9 @@ _SMALL_VALUE_BYTES = 8
 
 
 def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
-    return without_left_out(columns.rows_of(table, partitions.constants_of(chunk)), chunk)
+    return without_left_out(
+        columns.rows_of(kept_table(table, chunk), partitions.constants_of(chunk)), chunk
+    )
 
 
 def count(table: pa.Table, tally: Tally) -> None:
@@ -30,6 +34,8 @@ def count(table: pa.Table, tally: Tally) -> None:
         raise
     except columns.UNREADABLE as error:
         raise Broken(f"its data are damaged ({error})") from None
+    tally.found.fields = labels.named(tally.found.fields, columns.features_of(table.schema))
+    tally.found.unpacked_bytes = max(tally.found.unpacked_bytes, table.get_total_buffer_size())
     sizes = [size for batch in columns.batches_of(table) for size in _row_sizes(batch)]
     for row, size_bytes in enumerate(sizes):
         try:

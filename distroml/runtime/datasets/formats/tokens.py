@@ -105,7 +105,8 @@ class Tokens:
 class _Samples:
     def __init__(self, chunk: Chunk) -> None:
         shape = chunk.rows, chunk.note["width"]
-        self._rows: NDArray[Any] = np.ndarray(shape, chunk.note["dtype"], chunk.data)
+        data = chunk.keeper.mapped(chunk.data)
+        self._rows: NDArray[Any] = np.ndarray(shape, chunk.note["dtype"], data)
         self.size_bytes = len(chunk.data)
 
     def __getitem__(self, row: int, /) -> Sample:

@@ -62,13 +62,14 @@ class WebDataset:
         return _in_order(all_fields(fields)), settings
 
     def decode(self, chunk: Chunk) -> Rows:
-        return without_left_out(_Samples(chunk.data), chunk)
+        return without_left_out(_Samples(chunk), chunk)
 
 
 class _Samples:
     """Keeps flat arrays: objects for each member would double the time, in misses of the cache and in collections."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, chunk: Chunk) -> None:
+        data = chunk.data
         numbers: dict[bytes, int] = {}
         members: list[int] = []
         firsts, keys = [0], []
@@ -77,7 +78,7 @@ class _Samples:
                 members += numbers.setdefault(extension, len(numbers)), at, at + size
             firsts.append(len(members))
             keys.append(key.decode(errors="replace"))
-        self._data, self._keys = data, tuple(keys)
+        self._data, self._keys = chunk.keeper.kept(data), tuple(keys)
         self._members, self._firsts = array("q", members), array("q", firsts)
         self._decoders = [(name, codec_of(name).decode) for name in map(_field_name, numbers)]
         self.size_bytes = len(data) + _OVERHEAD_BYTES * len(keys)

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.fields import index_warnings
 from distroml.runtime.datasets.formats import partitions
 from distroml.runtime.datasets.formats.known import format_named
@@ -99,7 +100,7 @@ def _summary(plan: Plan, remarks: Remarks) -> Summary:
     fields, settings = partitions.settled(plan.format, plan.settings, fields, settings)
     return Summary(
         format=plan.format,
-        fields=fields,
+        fields=labels.of_files(fields, schemas),
         settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),  # as after it is stored
         skipped=remarks.skipped,
         findings=tuple(remarks.findings),

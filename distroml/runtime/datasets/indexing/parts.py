@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets import index
+from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.interface import Scanned
 from distroml.runtime.datasets.index import Field, Finding
 from distroml.runtime.datasets.stores.interface import Listed
@@ -39,10 +40,14 @@ class Remarks(Struct, kw_only=True):
     warnings: list[tuple[str, str]] = []
     """File and sentence."""
     warning_count: int = 0
+    image_losses: dict[str, str] = {}
+    """Each with the first file that has it."""
 
     def add(self, other: Remarks) -> None:
         self.schemas += other.schemas
         self.skipped += other.skipped
+        for loss, file in other.image_losses.items():
+            self.image_losses[loss] = min(file, self.image_losses.get(loss, file))
         self.warning_count += other.warning_count
         self.longest = sorted(
             self.longest + other.longest, key=lambda one: (-one.size_bytes, one.file, one.number)
@@ -55,7 +60,7 @@ class Remarks(Struct, kw_only=True):
 
     def sentences(self) -> list[str]:
         more = self.warning_count - len(self.warnings)
-        told = [sentence for _, sentence in self.warnings]
+        told = [*pictures.told(self.image_losses), *(sentence for _, sentence in self.warnings)]
         return [*told, f"There are {more:,} more warnings."] if more > 0 else told
 
 
@@ -119,6 +124,7 @@ def _remarks_on(name: str, scanned: Scanned) -> Remarks:
     return Remarks(
         longest=[Long(size_bytes, name, number) for size_bytes, number in scanned.longest],
         skipped=scanned.skipped,
+        image_losses=dict.fromkeys(scanned.image_losses, name),
         findings=scanned.findings,
         warnings=[(name, sentence) for sentence in scanned.warnings],
         warning_count=len(scanned.warnings),

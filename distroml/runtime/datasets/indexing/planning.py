@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import encodings, partitions
+from distroml.runtime.datasets.formats import encodings, partitions, pictures
 from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
@@ -88,7 +88,7 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
             f"Read as well as the file of the same name beside it: {some(twins)}. If that is a copy, its samples "
             "count twice; leave it out with --exclude."
         )
-    settings = selection.settings | of_folders
+    settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
     comparing.look_ahead(store, files, format.name, settings, parsing)
     return Plan(format=format.name, files=files, settings=settings, warnings=tuple(warnings))
 
@@ -112,6 +112,7 @@ def _listed(store: DataStore) -> list[Listed]:
 def _check_options(format: Format, parsing: Parsing) -> None:
     for option in parsing.__struct_fields__:
         is_read = option in _OF_ALL_FORMATS or option in format.options
+        is_read |= option == pictures.SETTING and format.name in pictures.FORMATS
         if not is_read and getattr(parsing, option) is not None:
             raise InvalidDataset(
                 f"The files are read as {format.name}, and that format has no --{option.replace('_', '-')}. Leave "
