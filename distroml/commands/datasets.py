@@ -52,4 +52,13 @@ class RemoveDataset(Write, frozen=True, gc=False, kw_only=True):
     all_versions: bool = False
 
 
-DatasetCommand = StartDatasetTask | FinishDatasetTask | FailDatasetTask | RemoveDataset
+class OpenDataset(Command, frozen=True, gc=False, kw_only=True):
+    """A process of a job asks for a dataset: pin the version that this means now. A repetition changes nothing."""
+
+    job_id: str
+    reference: str
+
+
+DatasetCommand = (
+    StartDatasetTask | FinishDatasetTask | FailDatasetTask | RemoveDataset | OpenDataset
+)

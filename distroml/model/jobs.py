@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from distroml.datasets import PinnedDataset
+from distroml.datasets import DatasetVersion, PinnedDataset
 from distroml.labels import Labels
 from distroml.model.generations import Generation
 from distroml.model.incidents import Culprit, Incident
@@ -147,6 +147,10 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """Nodes on which its error would only come again, so that it waits for others."""
     restored: bool = False
     """It ran on in a cluster that was lost, so its store may have files that no state knows. Those are never garbage."""
+    opened: dict[str, str] = {}
+    """The datasets that its code, or that of the job from which it goes on, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
+    lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
+    """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
 
     @property
     def needs(self) -> str | None:

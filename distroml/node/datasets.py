@@ -58,6 +58,7 @@ class NodeDatasets:
             state=state,
             current=current,
             indexes=indexes,
+            propose=propose,
             confined=_confined(sandboxes) if sandboxes else None,
         )
         self.previews = Previews(indexes.index, self.chunks.supply)

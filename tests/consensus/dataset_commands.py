@@ -14,6 +14,7 @@ from distroml.commands.datasets import (
     FailDatasetTask,
     FinishDatasetTask,
     Indexed,
+    OpenDataset,
     RemoveDataset,
     StartDatasetTask,
 )
@@ -74,6 +75,7 @@ _JOB = st.sampled_from(["job-1", "job-2"])
 DATASET_COMMANDS = st.one_of(
     st.builds(start, _JOB),
     st.builds(pinning, _JOB),
+    st.builds(OpenDataset, job_id=_JOB, reference=st.sampled_from(["wiki", "wiki@2"])),
     st.builds(
         lambda job_id, contents: FinishDatasetTask(job_id=job_id, indexed=indexed(contents)),
         _JOB,

@@ -9,10 +9,16 @@ from msgspec.structs import replace
 
 from distroml import commands as c
 from distroml.accounts import Actor
-from distroml.commands.datasets import FailDatasetTask, FinishDatasetTask, RemoveDataset
+from distroml.commands.datasets import (
+    FailDatasetTask,
+    FinishDatasetTask,
+    OpenDataset,
+    RemoveDataset,
+)
 from distroml.commands.housekeeping import PurgeJobs
 from distroml.commands.projects import CreateProject, RemoveProject
 from distroml.consensus.handlers import datasets, jobs
+from distroml.consensus.handlers.pins import inheriting
 from distroml.consensus.state import decode_state, encode_state
 from distroml.dataset_tasks import Preparation, preparing, verification
 from distroml.datasets import DatasetVersion, resolve
@@ -21,6 +27,7 @@ from distroml.model import JobStatus
 from distroml.model.dataset_tasks import TaskStatus
 from distroml.projects import Project, Quota
 from distroml.selection import Selection
+from distroml.spec import InitFrom
 from tests.builders import Log, node, submit
 from tests.consensus.dataset_commands import (
     LANES,
@@ -206,6 +213,28 @@ class TestRemoval:
         assert f"Job 'job-1' uses {name}@1" in log(remove(name)).outcome.detail
         log.ok(c.CancelJob(job_id="job-1", reason="r"))
         log.ok(remove(name))
+
+    def test_not_what_a_script_has_opened(self, log: Log) -> None:
+        for contents in "ab":
+            register(log.ok, indexed(contents))
+        log.ok(submit("job-1"))
+        register(log.ok, indexed("c"))
+        assert log(OpenDataset(job_id="job-1", reference="other")).outcome.error == "not-found"
+        log.ok(OpenDataset(job_id="job-1", reference="wiki"))
+        assert "Job 'job-1' uses wiki@2" in log(remove("wiki@2")).outcome.detail
+        log.ok(remove("wiki@1"))
+        log.ok(c.CancelJob(job_id="job-1", reason="r"))
+        log.ok(remove("wiki@2"))
+
+    def test_a_job_that_goes_on_from_another_means_the_same(self, log: Log) -> None:
+        register(log.ok)
+        log.ok(pinning())
+        log.ok(OpenDataset(job_id="job-1", reference="wiki"))
+        first = log.state.jobs["job-1"]
+        for weights_only, opened in ((False, {"wiki": "wiki@1"}), (True, {})):
+            spec = replace(first.spec, init_from=InitFrom(job="job-1", weights_only=weights_only))
+            job = inheriting(log.state, replace(first, spec=spec, opened={}))
+            assert (job.opened, job.lineage) == (opened, ((version(log),),))
 
     def test_a_project_goes_after_its_datasets_and_leaves_nothing(self, log: Log) -> None:
         log.ok(CreateProject(project=Project(name="vision")))

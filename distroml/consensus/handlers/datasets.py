@@ -10,7 +10,14 @@ from msgspec.structs import asdict, replace
 
 from distroml.commands import datasets as c
 from distroml.consensus.handlers.admission import find_project
-from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Handlers,
+    Refused,
+    find_job,
+    with_job,
+)
 from distroml.consensus.handlers.jobs import submit_job
 from distroml.consensus.handlers.pins import find_version
 from distroml.consensus.state import ClusterState
@@ -207,6 +214,18 @@ def _with_versions(
     return replace(state, datasets=shelves)
 
 
+def _open_dataset(state: ClusterState, context: Context, command: c.OpenDataset) -> Change:
+    job = find_job(state, command.job_id)
+    if job.terminal or command.reference in job.opened:
+        return Change(state)
+    try:
+        version = resolve(state.datasets, job.project, command.reference, job.submit_index)
+    except NotFound as error:
+        raise Refused(NotFound.slug, error.detail) from None
+    opened = job.opened | {command.reference: version.reference}
+    return Change(with_job(state, replace(job, opened=opened)))
+
+
 def _remove_dataset(state: ClusterState, context: Context, command: c.RemoveDataset) -> Change:
     named = find_version(state, command.project, command.name)
     versions = versions_of(state.datasets, command.project, named.name)
@@ -218,26 +237,28 @@ def _remove_dataset(state: ClusterState, context: Context, command: c.RemoveData
         )
     references = {one.reference for one in going}
     for job_id, used in _uses(state, command.project):
-        if used.reference in references:
+        if used in references:
             raise Refused(
                 "conflict",
-                f"Job '{job_id}' uses {used.reference}; wait until it has ended, or cancel it.",
+                f"Job '{job_id}' uses {used}; wait until it has ended, or cancel it.",
             )
     left = tuple(one for one in versions if one.reference not in references)
     return Change(_with_versions(state, command.project, named.name, left))
 
 
-def _uses(state: ClusterState, project: str) -> Iterator[tuple[str, DatasetVersion]]:
+def _uses(state: ClusterState, project: str) -> Iterator[tuple[str, str]]:
     """The versions that active jobs and tasks of a project read."""
     for task in _running(state, project):
         if task.order.source is not None:
-            yield task.job_id, task.order.source
+            yield task.job_id, task.order.source.reference
     for job in state.jobs.values():
-        if job.datasets and job.project == project and not job.terminal:
-            yield from ((job.job_id, one.dataset) for one in job.datasets)
-            if held_out := held_out_of(job.spec):
+        if (job.datasets or job.opened) and job.project == project and not job.terminal:
+            yield from ((job.job_id, one.dataset.reference) for one in job.datasets)
+            yield from ((job.job_id, one) for one in job.opened.values())
+            if job.datasets and (held_out := held_out_of(job.spec)):
                 with suppress(NotFound):
-                    yield job.job_id, resolve(state.datasets, project, held_out, job.submit_index)
+                    version = resolve(state.datasets, project, held_out, job.submit_index)
+                    yield job.job_id, version.reference
 
 
 def without_datasets_of(state: ClusterState, project: str) -> ClusterState:
@@ -256,5 +277,6 @@ HANDLERS: Final[Handlers] = {
     c.StartDatasetTask: _start_task,
     c.FinishDatasetTask: _finish_task,
     c.FailDatasetTask: _fail_task,
+    c.OpenDataset: _open_dataset,
     c.RemoveDataset: _remove_dataset,
 }

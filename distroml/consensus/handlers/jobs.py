@@ -26,7 +26,7 @@ from distroml.consensus.handlers.change import (
     told,
     unstarted_event,
 )
-from distroml.consensus.handlers.pins import pinned
+from distroml.consensus.handlers.pins import inheriting, pinned
 from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part, equal_part
 from distroml.consensus.state import MAX_JOBS, ClusterState
 from distroml.model import TERMINAL, Checkpoint, CheckpointStatus, Event, Job, JobStatus
@@ -65,6 +65,8 @@ def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> C
         )
     if state.level >= 8:
         job = linked(state, job)
+    if state.level >= 10 and (job.spec.init_from or job.spec.continues):
+        job = inheriting(state, job)
     return with_new_job(state, context, without_unnamed_gpus(state, job))
 
 

@@ -1,13 +1,19 @@
-"""The datasets of a job that is submitted: the versions that its proposer chose must still be there."""
+"""The datasets of a job that is submitted: the versions that its proposer chose, and what it takes over from another job."""
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from distroml.commands import SubmitJob
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion, PinnedDataset, resolve
 from distroml.errors import InvalidSpec, NotFound
+from distroml.model import Job
 from distroml.spec_datasets import dataset_text, registered_in
+
+MAX_LINEAGE = 4
+"""Of a longer one the first and the last jobs are kept."""
 
 
 def pinned(state: ClusterState, command: SubmitJob) -> tuple[PinnedDataset, ...]:
@@ -25,6 +31,22 @@ def pinned(state: ClusterState, command: SubmitJob) -> tuple[PinnedDataset, ...]
             weight=pin.weight,
         )
         for pin in command.datasets
+    )
+
+
+def inheriting(state: ClusterState, job: Job) -> Job:
+    """A new job with what it has of the one that it continues, or that ``init_from`` names."""
+    start = job.spec.init_from
+    origin = state.jobs.get((start.job if start else job.spec.continues) or "")
+    if origin is None:
+        return job
+    lineage, last = origin.lineage, tuple(one.dataset for one in origin.datasets)
+    if last and lineage[-1:] != (last,):
+        lineage = (*lineage[:1], *lineage[1:][2 - MAX_LINEAGE :], last)
+    return replace(
+        job,
+        opened={} if start and start.weights_only else origin.opened,
+        lineage=lineage if job.datasets else (),
     )
 
 

@@ -47,7 +47,8 @@ def indexes_of(state: ClusterState) -> list[str]:
     """The indexes of all datasets. That of a removed one stays while a job has it: it tells where its checkpoints stand."""
     registered = (one for shelf in state.datasets.values() for one in shelf.all_versions())
     pinned = (one.dataset for job in state.jobs.values() for one in job.datasets)
-    return list(dict.fromkeys(one.index for one in chain(registered, pinned)))
+    earlier = (one for job in state.jobs.values() for versions in job.lineage for one in versions)
+    return list(dict.fromkeys(one.index for one in chain(registered, pinned, earlier)))
 
 
 def code_of(job: Job) -> tuple[str, ...]:

@@ -9,8 +9,11 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from distroml import levels
+from distroml.commands.datasets import OpenDataset
 from distroml.consensus.state import ClusterState
-from distroml.errors import DataAway, PermissionDenied
+from distroml.datasets import DatasetVersion
+from distroml.errors import DataAway, DistroMLError, PermissionDenied
 from distroml.model import Job
 from distroml.runtime.chunks import rights
 from distroml.runtime.chunks.gate import Gate
@@ -29,6 +32,7 @@ INDEX_BYTES_PER_CHUNK = 32
 class Answerer:
     """Args:
     current: whether the state has all that was acknowledged before this node began.
+    propose: returns when this node has applied the command.
     uids: of projects; None where workers run as the node's user.
     """
 
@@ -39,8 +43,10 @@ class Answerer:
         *,
         state: Callable[[], ClusterState],
         current: Callable[[], bool],
+        propose: Callable[[OpenDataset], object],
         uids: Mapping[str, int] | None,
     ) -> None:
+        self._propose = propose
         self._sources, self._indexes = sources, indexes
         self._state, self._current, self._uids = state, current, uids
         self._lock = threading.Lock()
@@ -55,15 +61,29 @@ class Answerer:
             case wire.Pinned():
                 yield Answer(), msgspec.msgpack.encode(job.datasets)
             case wire.Resolve(reference):
-                yield Answer(), msgspec.msgpack.encode(rights.version_of(state, job, reference))
+                yield Answer(), msgspec.msgpack.encode(self._pinned(state, job, reference))
+            case wire.Lineage():
+                yield Answer(), msgspec.msgpack.encode(job.lineage)
             case wire.IndexOf(reference):
-                version = rights.version_of(state, job, reference)
+                version = rights.indexed_version_of(state, job, reference)
                 with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
                     yield Answer(), self._indexes.encoded(version)
             case wire.Fetch() as fetch:
                 yield from self._chunk(state, job, fetch)
             case question:
                 yield from self._of_store(state, job, question, body)
+
+    def _pinned(self, state: ClusterState, job: Job, reference: str) -> DatasetVersion:
+        """Nothing is read of a version before the log says that the job has it."""
+        version = rights.version_of(state, job, reference)
+        if reference in job.opened or not levels.knows(state.level, OpenDataset):
+            return version
+        try:
+            self._propose(OpenDataset(job_id=job.job_id, reference=reference))
+        except DistroMLError as error:
+            raise DataAway(f"{version.reference} cannot be pinned now: {error.detail}") from None
+        state = self._state()  # the version may have been removed just before
+        return rights.version_of(state, state.jobs.get(job.job_id, job), reference)
 
     def _chunk(self, state: ClusterState, job: Job, fetch: wire.Fetch) -> Answering:
         version = rights.version_of(state, job, fetch.reference)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion, resolve
-from distroml.errors import InvalidDataset, PermissionDenied
+from distroml.errors import InvalidDataset, NotFound, PermissionDenied
 from distroml.model import Job
 from distroml.store_urls import StoreUrl, data_url, is_within, parse_data_url
 
@@ -36,7 +36,19 @@ def version_of(state: ClusterState, job: Job, reference: str) -> DatasetVersion:
     for version in own:
         if version.reference == reference:
             return version
-    return resolve(state.datasets, job.project, reference, job.submit_index)
+    meant = job.opened.get(reference, reference)
+    return resolve(state.datasets, job.project, meant, job.submit_index)
+
+
+def indexed_version_of(state: ClusterState, job: Job, reference: str) -> DatasetVersion:
+    """The same, or one of its lineage: that may have been removed, and its index is kept."""
+    earlier = (one for versions in job.lineage for one in versions if one.reference == reference)
+    try:
+        return version_of(state, job, reference)
+    except NotFound:
+        if (found := next(earlier, None)) is None:
+            raise
+        return found
 
 
 def place_of(state: ClusterState, job: Job, url: str, *, writes: bool) -> StoreUrl:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from distroml.commands import AnyCommand
 from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion
 from distroml.runtime.chunks.answering import Answerer
@@ -31,6 +33,8 @@ from distroml.store_urls import StoreSettings
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
+
+PROPOSE_TIMEOUT_S = 10.0
 
 
 class ChunkSettings(Struct, frozen=True, kw_only=True):
@@ -74,6 +78,7 @@ class ChunkService:
         state: Callable[[], ClusterState],
         current: Callable[[], bool],
         indexes: Indexes,
+        propose: Callable[[AnyCommand, float], Awaitable[object]],
         confined: Confined | None = None,
     ) -> None:
         self._node, self._is_confined = settings.node, confined is not None
@@ -84,7 +89,14 @@ class ChunkService:
         self._needs = Needs(settings.node, self.cache, state, blocking.index)
         self.sources = Sources(self.cache, self.peers, self._needs, self._loop, settings.stores)
         uids = confined.uids if confined else None
-        answerer = Answerer(self.sources, blocking, state=state, current=current, uids=uids)
+        answerer = Answerer(
+            self.sources,
+            blocking,
+            state=state,
+            current=current,
+            propose=lambda command: self._loop.run(partial(propose, command, PROPOSE_TIMEOUT_S)),
+            uids=uids,
+        )
         self.server = ChunkServer(
             data_path(confined.control_path if confined else socket_path(settings.data_dir)),
             0o666 if confined else 0o600,

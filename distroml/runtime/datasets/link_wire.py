@@ -67,7 +67,11 @@ class Write(_Message, frozen=True, tag=7):
     name: str
 
 
-Question = Pinned | Resolve | IndexOf | Fetch | List | Read | Write
+class Lineage(_Message, frozen=True, tag=8):
+    """What did the jobs train on from which this one has its weights?"""
+
+
+Question = Pinned | Resolve | IndexOf | Fetch | List | Read | Write | Lineage
 
 
 class Asked(_Message, frozen=True):

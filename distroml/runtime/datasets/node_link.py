@@ -72,8 +72,12 @@ class NodeLink:
         told = self.ask(wire.Pinned())[1]
         return msgspec.msgpack.decode(told, type=tuple[PinnedDataset, ...])
 
+    def lineage(self) -> tuple[tuple[DatasetVersion, ...], ...]:
+        told = self.ask(wire.Lineage())[1]
+        return msgspec.msgpack.decode(told, type=tuple[tuple[DatasetVersion, ...], ...])
+
     def resolve(self, reference: str) -> DatasetVersion:
-        """In the job's project; without a version, the newest one from before the job was submitted."""
+        """In the job's project; without a version, the newest one from before the job was submitted. The job pins it."""
         told = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
         return msgspec.msgpack.decode(told, type=DatasetVersion)
 

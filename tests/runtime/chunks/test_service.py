@@ -118,6 +118,25 @@ async def test_chunks_of_shards_that_have_moved_away_go_first(tmp_path, proxy):
         assert all(span.hash in cache for span in data.spans[8:])
 
 
+async def test_a_version_is_given_only_once_it_is_pinned(world, data):
+    world.has_leader = False
+    with pytest.raises(DataAway, match="wiki@1 cannot be pinned now"):
+        await to_thread(world.link().resolve, "wiki")
+    world.has_leader = True
+    await to_thread(world.link().resolve, "wiki")
+    assert world.state.jobs[JOB].opened == {"wiki": "wiki@1"}
+    world.has_leader = False
+    world.register(data, version=2)
+    assert (await to_thread(world.link().resolve, "wiki")).version == 1
+
+
+async def test_the_index_of_a_removed_version_of_its_lineage(world, data):
+    world.run(JOB, lineage=((data.version,),))
+    world.change(datasets={})
+    [[version]] = await to_thread(world.link().lineage)
+    assert (await to_thread(world.link().index, version)).digest == data.index.digest
+
+
 async def test_a_job_gets_the_datasets_of_its_project_as_they_were_at_its_submission(world, data):
     world.register(data, version=2, log_index=11)
     world.register(data, name="theirs", project="other")

@@ -14,8 +14,11 @@ from msgspec.structs import replace
 
 from distroml import levels
 from distroml.consensus.frames import Channel
+from distroml.consensus.handlers.change import Context
+from distroml.consensus.handlers.datasets import HANDLERS
 from distroml.consensus.state import ClusterState
 from distroml.datasets import DatasetVersion, Shelf
+from distroml.errors import Unavailable
 from distroml.model import Generation, Job, JobStatus, Node
 from distroml.runtime.chunks import wire
 from distroml.runtime.chunks.service import ChunkService, ChunkSettings
@@ -68,7 +71,7 @@ class World:
     """Voters that all have one rank of ``JOB``."""
 
     def __init__(self, root: Path, nodes: str = "a", learners: str = "") -> None:
-        self.root, self.is_current = root, True
+        self.root, self.is_current, self.has_leader = root, True, True
         self.network = Network(frozenset(nodes), Channel.CHUNKS, wire.decode)
         self.services: dict[str, ChunkService] = {}
         self._indexes: dict[str, Index] = {}
@@ -95,6 +98,7 @@ class World:
             state=lambda: self.state,
             current=lambda: self.is_current,
             indexes=self,
+            propose=self.propose,
             **more,
         )
         service.start()
@@ -149,6 +153,12 @@ class World:
     def file_of(self, data: Data, chunk: int, node: str = "a") -> Path:
         name = data.spans[chunk].hash.hex()
         return self.root / node / "chunks" / name[:2] / name[2:]
+
+    async def propose(self, command: Any, timeout_s: float) -> None:
+        if not self.has_leader:
+            raise Unavailable("No leader is known.")
+        context = Context(index=self.state.index + 1, at=0.0)
+        self.change(jobs=HANDLERS[type(command)](self.state, context, command).state.jobs)
 
     async def index(self, version: DatasetVersion) -> Index:
         return self._indexes[version.index]
