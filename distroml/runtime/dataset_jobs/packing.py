@@ -1,11 +1,14 @@
-"""From samples to the bytes of files: JSON Lines, or documents as one stream of tokens. The same samples give the same bytes."""
+"""From samples to the bytes of files: JSON Lines, records, or documents as one stream of tokens. The same samples give the same bytes."""
 
 from __future__ import annotations
 
+import contextlib
+import json
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import numpy as np
@@ -13,7 +16,11 @@ import numpy as np
 from distroml.dataset_tasks import DEFAULT_CONTEXT, LEFT_OVER, Preparation
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.formats import pictures, samples
+from distroml.runtime.datasets.formats.interface import Rows, Sample
+from distroml.runtime.datasets.index import PREPARED, Summary
+from distroml.runtime.datasets.indexing.planning import Plan, plan
+from distroml.runtime.datasets.stores.interface import DataStore
 
 FILE_BYTES = 64 * 2**20
 """A file ends with the sample that reaches this size."""
@@ -21,6 +28,9 @@ BATCH_CHARACTERS = 2**20
 """Of text that is tokenized at a time, on all processors."""
 END_TOKENS: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
 
+_JSON_TYPES: Final = frozenset({"string", "int64", "float64", "bool", "null"})
+_KEPT: Final = ("classes", "vocabulary", "context", "eos")
+"""The settings that say what samples mean."""
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
 _Sized = TypeVar("_Sized", str, bytes)
 
@@ -29,32 +39,100 @@ class Unfit(Exception):
     """A sample cannot be written; the rest of a sentence that begins with it."""
 
 
-class Packer(Protocol):
+class Packer(ABC):
     suffix: str
     parsing: Parsing
     """How its files are read."""
     beside: dict[str, bytes]
     """Files that describe them."""
 
-    def taken(self, sample: Sample) -> Any:
-        """What is written of a sample. Raises ``Unfit``."""
-        ...
+    def read(self, rows: Rows, row: int) -> Sample:
+        return rows[row]
 
+    @abstractmethod
+    def taken(self, sample: Sample) -> Any:
+        """What is written of a sample that was made of the one that was read last. Raises ``Unfit``."""
+
+    @abstractmethod
     def files(self, taken: Iterable[Any], tally: Counter[str]) -> Iterator[bytes]: ...
 
+    def planned(self, store: DataStore) -> Plan:
+        return plan(store, self.parsing)
 
-class LinePacker:
+
+def fits_lines(source: Summary) -> bool:
+    """Whether JSON Lines give the samples of a dataset back as they are."""
+    return source.format in ("jsonl", "text", "csv") or all(
+        one.type in _JSON_TYPES and not (one.classes or one.is_index) for one in source.fields
+    )
+
+
+def has_files(sample: Sample) -> bool:
+    """Whether it has bytes, or what looks like an image."""
+    shapes = (getattr(value, "shape", ()) for value in sample.values())
+    return _has_bytes(sample) or any(len(shape) > 1 for shape in shapes)
+
+
+class RecordPacker(Packer):
+    """Args:
+    is_unchanged: there is no transform, so the samples keep the fields of ``source``.
+    """
+
+    suffix = ".samples"
+    parsing = Parsing()
+
+    def __init__(
+        self, source: Summary, *, is_unchanged: bool, file_bytes: int = FILE_BYTES
+    ) -> None:
+        self.beside = {}
+        self._is_unchanged, self._file_bytes = is_unchanged, file_bytes
+        self._images: list[tuple[Any, bytes]] = []
+        self._taking = pictures.Taking(source.settings.get(pictures.SETTING, "rgb"))
+        self._settings = pictures.settings_of(self._taking.how)
+        if is_unchanged:
+            self._settings |= {key: source.settings[key] for key in _KEPT if key in source.settings}
+            self._settings[samples.FIELDS] = msgspec.to_builtins(source.fields)
+
+    def read(self, rows: Rows, row: int) -> Sample:
+        self._images = []
+        return pictures.Taking(files=self._images).run(rows.__getitem__, row)
+
+    def taken(self, sample: Sample) -> bytes:
+        try:
+            return samples.record_of(sample, self._file_of)
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Unfit(f"cannot be written: {error}") from None
+
+    def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
+        return (b"".join([samples.MAGIC, *some]) for some in _batches(taken, self._file_bytes))
+
+    def planned(self, store: DataStore) -> Plan:
+        return Plan(format=PREPARED, files=list(store.list()), settings=self._settings)
+
+    def _file_of(self, value: Any) -> bytes | None:
+        file = next((file for pixels, file in self._images if pixels is value), None)
+        if file is None or self._is_unchanged:
+            return file
+        # A transform may have painted on it.
+        return file if np.array_equal(value, self._taking.run(pictures.pixels_of, file)) else None
+
+
+class LinePacker(Packer):
+    """Args:
+    is_unchanged: there is no transform, so NaN and the like are written as they were read.
+    """
+
     suffix = ".jsonl"
     parsing = Parsing(format="jsonl", encoding="utf-8")
 
-    def __init__(self, file_bytes: int = FILE_BYTES) -> None:
-        self.beside: dict[str, bytes] = {}
-        self._file_bytes = file_bytes
+    def __init__(self, *, is_unchanged: bool, file_bytes: int = FILE_BYTES) -> None:
+        self.beside = {}
+        self._is_unchanged, self._file_bytes = is_unchanged, file_bytes
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
 
     def taken(self, sample: Sample) -> bytes:
         try:
-            line = self._encoder.encode(sample) + b"\n"
+            line = self._encoded(sample) + b"\n"
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise Unfit(f"cannot be written as JSON: {error}") from None
         for name, value in sample.items():
@@ -67,8 +145,17 @@ class LinePacker:
     def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
         return (b"".join(lines) for lines in _batches(taken, self._file_bytes))
 
+    def _encoded(self, sample: Sample) -> bytes:
+        if not self._is_unchanged:
+            return self._encoder.encode(sample)
+        with contextlib.suppress(UnicodeEncodeError):  # half of a surrogate pair
+            line = self._encoder.encode(sample)
+            if b"null" not in line or msgspec.json.decode(line) == sample:
+                return line
+        return json.dumps(sample, separators=(",", ":")).encode()
 
-class TokenPacker:
+
+class TokenPacker(Packer):
     """Each document is followed by the end token; nothing else is added.
 
     Raises:

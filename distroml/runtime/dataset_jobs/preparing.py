@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -17,21 +19,30 @@ import msgspec
 from distroml.dataset_tasks import DROPPED, READ, Lot, Order, key_of
 from distroml.errors import DatasetChanged, InvalidDataset
 from distroml.runtime.dataset_jobs.lots import cut
-from distroml.runtime.dataset_jobs.packing import LinePacker, Packer, TokenPacker, Unfit
+from distroml.runtime.dataset_jobs.packing import (
+    LinePacker,
+    Packer,
+    RecordPacker,
+    TokenPacker,
+    Unfit,
+    fits_lines,
+    has_files,
+)
 from distroml.runtime.dataset_jobs.patience import ahead
 from distroml.runtime.dataset_jobs.rank import Rank, Reached
 from distroml.runtime.dataset_jobs.transforming import Expand, expander
 from distroml.runtime.datasets.formats.decoding import rows_of
-from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.formats.interface import Rows, Sample
 from distroml.runtime.datasets.index import Index, Span
 from distroml.runtime.datasets.indexing.parts import encode_part
-from distroml.runtime.datasets.indexing.planning import plan
 from distroml.runtime.datasets.indexing.scanning import scan
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range, Supply
 
 MARK: Final = ".prepared"
 """A file with the key of the preparation that a place belongs to."""
+MAX_PROBED = 1000
+"""Samples that are tried to see what a transform makes of images and bytes."""
 
 
 def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: Supply) -> None:
@@ -39,21 +50,33 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
     how, code = order.preparation, rank.results.parent
     assert how is not None
     assert order.source is not None
-    packer = LinePacker() if how.tokenizer is None else TokenPacker(code / how.tokenizer, how)
     expand = expander(how.transform, code)
+    if how.tokenizer is not None:
+        packer: Packer = TokenPacker(code / how.tokenizer, how)
+    elif how.transform is None:
+        is_plain = fits_lines(source.summary)
+        packer = (
+            LinePacker(is_unchanged=True)
+            if is_plain
+            else RecordPacker(source.summary, is_unchanged=True)
+        )
+    elif _makes_files(source, supply, expand):
+        packer = RecordPacker(source.summary, is_unchanged=False)
+    else:
+        packer = LinePacker(is_unchanged=False)
     _claim(target, key_of(order.source, how))
     lots = cut(source.chunks["length"], how.lot_bytes)
 
     def written(number: int, reached: Reached) -> Lot:
         tally: Counter[str] = Counter()
-        samples = _samples(source, supply, lots[number], reached)
+        samples = _samples(source, supply, lots[number], reached, packer.read)
         plans, parts = [], []
         for count, data in enumerate(
             packer.files(_taken(samples, source, expand, packer, tally), tally)
         ):
             name = f"part-{number:04}-{count:04}{packer.suffix}"
             in_memory = _InMemory({name: data, **packer.beside}, target.url)
-            planned = plan(in_memory, packer.parsing)
+            planned = packer.planned(in_memory)
             parts.append(encode_part(scan(in_memory, planned, planned.files, packer.parsing)))
             plans.append(msgspec.msgpack.encode(planned))
             for path, contents in in_memory.files.items():
@@ -64,6 +87,18 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
 
     sizes = [int(source.chunks["length"][lot.start : lot.stop].sum()) for lot in lots]
     rank.work(sizes, len(source.names), written)
+
+
+def _makes_files(source: Index, supply: Supply, expand: Expand) -> bool:
+    """Whether the first sample that a transform makes of a dataset with images or bytes has some too. Alike on all ranks."""
+    if not any("image" in one.type or "bytes" in one.type for one in source.summary.fields):
+        return False
+    first = _samples(source, supply, range(len(source.chunks)), lambda _: None, operator.getitem)
+    with contextlib.suppress(Unfit):  # the lot that has this sample says so
+        for number, sample in islice(first, MAX_PROBED):
+            if made := expand(sample, number):
+                return any(map(has_files, made))
+    return True
 
 
 def _claim(target: DataStore, key: str) -> None:
@@ -87,7 +122,11 @@ def _claim(target: DataStore, key: str) -> None:
 
 
 def _samples(
-    index: Index, supply: Supply, chunks: range, reached: Reached
+    index: Index,
+    supply: Supply,
+    chunks: range,
+    reached: Reached,
+    read: Callable[[Rows, int], Sample],
 ) -> Iterator[tuple[int, Sample]]:
     """Each with its id."""
 
@@ -101,7 +140,7 @@ def _samples(
         rows = rows_of(index, chunk, data, shared_of(shared) if shared else b"")
         first, count = int(index.first_ids[chunk]), int(index.chunks["rows"][chunk])
         for row in range(count):
-            yield first + row, rows[row]
+            yield first + row, read(rows, row)
             reached(done_bytes + len(data) * (row + 1) // count)
         done_bytes += len(data)
 

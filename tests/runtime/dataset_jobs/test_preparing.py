@@ -19,6 +19,7 @@ from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.dataset_jobs.packing import TokenPacker
 from distroml.runtime.dataset_jobs.preparing import prepare
+from distroml.runtime.datasets.index import decode, encode
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -26,6 +27,7 @@ from distroml.runtime.datasets.stores.local import LocalStore
 from distroml.runtime.registry.results import Outcome, check_shared
 from tests.runtime.dataset_jobs import ranks
 from tests.runtime.dataset_jobs.ranks import END, WORDS, Killed, Watched, document, version_of
+from tests.runtime.datasets.formats import test_stored_images as stored_images
 from tests.runtime.datasets.samples import FORMATS, number_of, write_dataset
 
 DOCUMENTS = 120
@@ -40,6 +42,7 @@ class Work:
         self.directory, self.target = directory, directory / "out"
         self.source = ranks.write_documents(directory / "source", DOCUMENTS, 6)
         self.before_writing: Callable[[str], object] = lambda name: None
+        self.parsing = Parsing(chunk_bytes=256)
         self._numbers = itertools.count()
 
     def node(self) -> Path:
@@ -47,7 +50,7 @@ class Work:
 
     def run(self, nodes: list[Path] | None = None, **how: Any) -> Outcome:
         store, target = LocalStore(self.source), Watched(self.target, self.before_writing)
-        index = build_index(store, Parsing(chunk_bytes=256))
+        index = build_index(store, self.parsing)
         order = preparing(version_of(index, store.url), "new", Preparation(**how), target.url)
         return ranks.run(
             order,
@@ -257,3 +260,43 @@ def test_files_on_the_disk_of_another_node_are_noticed(tmp_path: Path) -> None:
     (tmp_path / "part-0.bin").touch()
     with pytest.raises(InvalidDataset, match=r"part-1.bin .* node 'a' does not see it"):
         check_shared(tmp_path.as_uri(), ["part-0.bin", "part-1.bin"], "a")
+
+
+def source_of(work: Work) -> Dataset:
+    store = LocalStore(work.source)
+    return Dataset([Member("old", build_index(store, work.parsing), DirectSupply(store))])
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_without_a_transform_nothing_changes(format: str, work: Work) -> None:
+    work.source = write_dataset(format, work.directory / format)
+    outcome, source = work.run([work.node(), work.node()], lot_bytes=2048), source_of(work)
+    assert outcome.index is not None
+    new = Dataset(
+        [Member("new", decode(encode(outcome.index)), DirectSupply(LocalStore(work.target)))]
+    )
+    assert repr(list(new)) == repr(list(source))
+    assert new.classes == source.classes
+    assert repr(new.batch([0, 1])) == repr(source.batch([0, 1]))
+
+
+def test_values_that_strict_json_lacks_stay(work: Work) -> None:
+    work.source = work.directory / "odd.jsonl"
+    work.source.write_bytes(b'{"a":[NaN,-Infinity,null]}\n{"a":"\\ud800"}\n')
+    work.run()
+    assert list(work.written().values()) == [work.source.read_bytes()]
+
+
+def paints_some(sample: dict[str, Any]) -> dict[str, Any]:
+    if sample["__key__"] == "1":
+        sample["png"][0, 0] = 7
+    return sample | {"more": {"raw": b"\xff", "row": np.arange(2, dtype=np.int8)}}
+
+
+def test_images_stay_files_unless_a_transform_changes_them(work: Work) -> None:
+    work.source = stored_images.write(work.directory / "tar", "webdataset", stored_images.FILES)
+    work.parsing = Parsing(images="stored")
+    got = work.samples(work.run(transform=named(paints_some)))
+    assert repr(got) == repr([paints_some(one) for one in source_of(work)])
+    [data] = work.written().values()
+    assert [file in data for file in stored_images.FILES] == [True, False, True, True, True, True]
