@@ -26,11 +26,12 @@ OTHER_VARIABLES = frozenset(
         "DISTROML_CREDENTIALS_FILE",
         "DISTROML_CACHE_DIR",
         "DISTROML_CACHE_BYTES",
+        "DISTROML_UNPACKED_BYTES",
         "DISTROML_SAME_PATH",
     }
 )
 """Variables with our prefix that are not settings: the settings file, what the command line
-talks to, and as whom, the cache of programs that read datasets outside of jobs, and what scripts inherit."""
+talks to, and as whom, the cache and memory of programs that read datasets, and what scripts inherit."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -18,6 +19,7 @@ from distroml.client.target import default_project
 from distroml.datasets import Parsing, PinnedDataset
 from distroml.errors import InvalidRequest, NotFound, Unavailable
 from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.index import Index, decode
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.node_link import NodeLink
@@ -28,6 +30,10 @@ from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.opening import open_store
 from distroml.text.quantities import counted
 
+REMEMBERED_DATASETS = 16
+_opened: deque[tuple[str, labels.Classes]] = deque(maxlen=REMEMBERED_DATASETS)
+"""Those with classes that this process has opened last."""
+
 
 def dataset(
     reference: Place | Mapping[str, float] | None = None,
@@ -36,18 +42,20 @@ def dataset(
     seed: int = 0,
     url: str | None = None,
     project: str | None = None,
+    classes: Mapping[str, Sequence[str]] | Literal[False] | None = None,
     **parsing: Any,
 ) -> Dataset:
     """Open a dataset. Within a job its node provides it; elsewhere this process reads the files itself.
 
     Args:
-        reference: ``wiki@3``; ``wiki`` for the newest version, in a job the newest at its submission; a mix such as
+        reference: ``wiki@3``; ``wiki`` for the newest version, in a job the newest at its submission, which then cannot be removed; a mix such as
             ``{"wiki@3": 0.7, "code@1": 0.3}``; or a path or URL, whose files are indexed now, without a cluster. By
             default the ``dataset`` of the job.
         transform: ``f(sample)`` or ``f(sample, seed, epoch, id)``.
         seed: of the order of ``batches``, and for the transform.
         url: nodes of the cluster to ask; default: the job's own node, else as for the command line.
         project: default: the job's, else ``DISTROML_PROJECT``.
+        classes: by field, the names by which labels are numbered, such as ``train.classes``; False: as they are stored.
         parsing: for a path or URL, the fields of ``distroml.datasets.Parsing``, such as ``format="csv"``.
 
     Raises:
@@ -55,16 +63,31 @@ def dataset(
         InvalidDataset: the files cannot be read.
     """
     how = _parsing(parsing)
-    if reference is None:
-        _check_options([], how, url, project)
-        return Dataset(patiently(_of_job), transform=transform, seed=seed)
-    weights = _weights(reference)
+    weights = {} if reference is None else _weights(reference)
     _check_options([_is_place(one) for one in weights], how, url, project)
-    members = []
+    members = patiently(_of_job) if reference is None else []
     for one, weight in weights.items():
         member = _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project)
         members.append(replace(member, weight=weight))
-    return Dataset(members, transform=transform, seed=seed)
+    found = Dataset(members, transform=transform, seed=seed, classes=classes)
+    if found.classes and classes is None:
+        _tell_of_classes(found)
+    return found
+
+
+def _tell_of_classes(found: Dataset) -> None:
+    """Only the script knows which of its datasets meet in one model."""
+    if any(one.renumbering for one in found.members):
+        warnings.warn(labels.told(repr(found), found.classes), stacklevel=3)
+    for other, classes in _opened:
+        for field in classes.keys() & found.classes.keys():
+            if labels.disagree(classes[field], found.classes[field]):
+                warnings.warn(
+                    f"{other} and {found!r} give the same classes other numbers in {field!r}. If they are for one model, open "
+                    "the second with classes=first.classes.",
+                    stacklevel=3,
+                )
+    _opened.append((repr(found), found.classes))
 
 
 def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, Index]:

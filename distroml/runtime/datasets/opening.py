@@ -53,16 +53,18 @@ def own_supply(url: str | os.PathLike[str], environ: Mapping[str, str] = os.envi
         return DirectSupply(store)
     home = Path(environ.get("XDG_CACHE_HOME") or "~/.cache", "distroml")
     directory = Path(os.path.expanduser(environ.get(DIRECTORY_VARIABLE) or home), "chunks")
-    return OwnSupply(store.url, directory.absolute(), _budget_bytes(environ, directory))
+    given = given_bytes(environ, BYTES_VARIABLE)
+    budget_bytes = usual_budget_bytes(directory) if given is None else given
+    return OwnSupply(store.url, directory.absolute(), budget_bytes)
 
 
-def _budget_bytes(environ: Mapping[str, str], directory: Path) -> int:
-    given = environ.get(BYTES_VARIABLE, "").strip()
+def given_bytes(environ: Mapping[str, str], variable: str) -> int | None:
+    given = environ.get(variable, "").strip()
     if given and not given.isdecimal():
         raise ConfigError(
-            f"{BYTES_VARIABLE} must be a number of bytes, such as 50000000000, or 0 for no cache; it is {given!r}."
+            f"{variable} must be a number of bytes, such as 50000000000, or 0 for none; it is {given!r}."
         )
-    return int(given) if given else usual_budget_bytes(directory)
+    return int(given) if given else None
 
 
 class OwnSupply:

@@ -11,9 +11,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.labels import classes_of
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.training.batches.datasets import BYTE_VALUES
-from distroml.runtime.training.batches.pairs import TOKENS, Pair, Pairing, is_tokens, value_of
+from distroml.runtime.training.batches.pairs import (
+    LABEL,
+    TOKENS,
+    Pair,
+    Pairing,
+    is_tokens,
+    value_of,
+)
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.weighting.shares import IGNORED
 from distroml.spec import JobSpec, option_value
@@ -69,25 +77,21 @@ def _for_classifier(
             f"The model '{spec.model}' tells classes apart, and {dataset!r} has tokens. Use model: transformer."
         )
     inputs, _ = pairing(first)
-    classes = int(option_value(spec, "dataset", "classes")) or _classes_of(dataset)
+    # A transform may have given the labels of image folders another name.
+    field = pairing.targets if pairing.targets in {one.name for one in dataset.fields} else LABEL
+    classes = int(option_value(spec, "dataset", "classes")) or _classes_of(dataset, field)
     arguments = {"inputs": inputs.size, "classes": classes}
     if spec.model == "cnn" and inputs.ndim == 3 and inputs.shape[1] == inputs.shape[2]:
         arguments["colours"] = inputs.shape[0]
     return Registered(dataset, _Classified(pairing, classes)), arguments
 
 
-def _classes_of(dataset: Dataset) -> int:
-    named = [one.index.summary.settings.get("classes") for one in dataset.members]
-    if not all(named):
+def _classes_of(dataset: Dataset, field: str) -> int:
+    if not all(field in classes_of(one.index.summary) for one in dataset.members):
         raise InvalidDataset(
             f"{dataset!r} does not say how many classes there are; set dataset_options.classes."
         )
-    if any(one != named[0] for one in named):
-        raise InvalidDataset(
-            f"The parts of {dataset!r} have different class folders, so a label means something else in each. Map the "
-            "labels with dataset_options.transform, and set dataset_options.classes."
-        )
-    return len(named[0] or ())
+    return len(dataset.classes[field])
 
 
 # --- transformer ---------------------------------------------------------------------------------------------------

@@ -10,11 +10,13 @@ from distroml.datasets import PinnedDataset
 from distroml.errors import InvalidSpec, NotFound
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.node_link import NodeLink
 from distroml.runtime.datasets.opening import of_job
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.transforms import Transform
+from distroml.runtime.training import job_labels
 from distroml.runtime.training.adapter import FrameworkAdapter, overrides
 from distroml.runtime.training.batches.pairs import Pairing
 from distroml.runtime.training.batches.registered import Registered
@@ -23,8 +25,20 @@ from distroml.spec_datasets import check_transform, held_out_of
 
 
 def pinned_dataset(plan: WorkerPlan) -> Dataset:
-    """What the job's ``dataset`` meant when it was submitted."""
-    return _opened(plan, plan.datasets)
+    """What the job's ``dataset`` meant when it was submitted, with its labels numbered as the model knows them."""
+    dataset, spec = _opened(plan, plan.datasets), plan.spec
+    if dataset.classes and spec.init_from and spec.init_from.job:
+        before = waits.patiently(partial(_classes_before, NodeLink.of_plan(plan)))
+        dataset = job_labels.after(before, dataset, spec)
+    return job_labels.settled(dataset, spec)
+
+
+def _classes_before(link: NodeLink) -> list[labels.Classes]:
+    """Of each job in the lineage of the weights, the first one first."""
+    return [
+        labels.united(labels.classes_of(link.index(one).summary) for one in versions)
+        for versions in link.lineage()
+    ]
 
 
 def held_out_dataset(plan: WorkerPlan) -> Dataset | None:

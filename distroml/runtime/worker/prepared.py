@@ -14,7 +14,7 @@ from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.user_code import loaded
 from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
-from distroml.runtime.training import arithmetic
+from distroml.runtime.training import arithmetic, job_labels
 from distroml.runtime.training.adapter import FrameworkAdapter, overrides
 from distroml.runtime.training.batch_norm import least_samples
 from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
@@ -176,6 +176,7 @@ def _holdout(
     if found is None and isinstance(trained, Registered):
         found = held_out_dataset(plan)
     if isinstance(found, RegisteredDataset) and isinstance(trained, Registered):
+        found = job_labels.held_out(found, trained.dataset, plan.spec)
         adapter.holdout = replace(trained, dataset=transformed(found, plan.spec))
     elif isinstance(found, RegisteredDataset):
         adapter.holdout = shaped_for(adapter, found)

@@ -16,8 +16,8 @@ MAX_UNPACKED_BYTES = 4 * 1024**3
 """Of one file. It is one chunk, which a worker holds in memory."""
 
 _PIECE_BYTES: Final = 2**20
-_ZSTD_STEP_BYTES: Final = 2**12
-"""zstandard gives all that its input holds, and so many bytes hold at most 128 MiB."""
+_ZSTD_FIRST_STEP_BYTES, _ZSTD_STEP_BYTES = 2**7, 2**12
+"""zstandard gives all that its input holds, and so many bytes hold at most 4 and 128 MiB. Steps grow while they give little."""
 _MAX_WINDOW_BYTES: Final = 2**31
 """What ``zstd --long=31`` needs, with which large public dumps are made."""
 _MAGIC: Final = {
@@ -61,13 +61,15 @@ class _Zstd:
 
     def __init__(self) -> None:
         self._zstd = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES).decompressobj()
-        self._rest = memoryview(b"")
+        self._rest, self._step = memoryview(b""), _ZSTD_FIRST_STEP_BYTES
         self.eof, self.needs_input, self.unused_data = False, True, b""
 
     def decompress(self, data: bytes, max_length: int) -> bytes:
         rest = memoryview(data) if data else self._rest
-        piece = self._zstd.decompress(rest[:_ZSTD_STEP_BYTES])
-        self._rest = rest[_ZSTD_STEP_BYTES:]
+        piece = self._zstd.decompress(rest[: self._step])
+        self._rest = rest[self._step :]
+        is_dense = len(piece) > max_length
+        self._step = _ZSTD_FIRST_STEP_BYTES if is_dense else min(2 * self._step, _ZSTD_STEP_BYTES)
         self.eof, self.needs_input = self._zstd.eof, not self._rest
         if self.eof:
             self.unused_data = self._zstd.unused_data + self._rest

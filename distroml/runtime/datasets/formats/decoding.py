@@ -7,22 +7,25 @@ note keeps these **inner cuts**, so no format needs to know of compression.
 from __future__ import annotations
 
 import io
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import compression, partitions
+from distroml.runtime.datasets.formats import compression, partitions, pictures
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
     Cut,
     Format,
     Joined,
     Rows,
+    Sample,
     Scanned,
 )
 from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.spilling import Keeper
 from distroml.runtime.datasets.formats.widening import widened
 from distroml.runtime.datasets.index import Index
 
@@ -30,7 +33,9 @@ _PACKED: Final = "packed"
 """The key in a note under which all is kept that the compression of the file needs."""
 
 
-def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
+def rows_of(
+    index: Index, chunk: int, data: bytes, shared: bytes = b"", keeper: Keeper | None = None
+) -> Rows:
     """The samples of a chunk, from the verified bytes of its span and of its file's shared span.
 
     Raises:
@@ -49,11 +54,12 @@ def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
         shared=shared,
         note=index.notes[note],
         settings=summary.settings,
+        keeper=keeper or Keeper(),
     )
     format = format_named(summary.format)
     try:
         decoded = _unpacked_rows(format, whole) if _PACKED in whole.note else format.decode(whole)
-        return partitions.added(widened(decoded, summary.fields), format.name, whole)
+        found = partitions.added(widened(decoded, summary.fields), format.name, whole)
     except compression.Damaged as error:
         raise InvalidDataset(f"{whole.file}: {error}.") from None
     # An index need not be trusted, and only the format knows what its notes mean.
@@ -61,6 +67,8 @@ def rows_of(index: Index, chunk: int, data: bytes, shared: bytes = b"") -> Rows:
         raise InvalidDataset(
             f"{whole.file} cannot be read as its index says ({error!r}). Register the files again."
         ) from error
+    how = summary.settings.get(pictures.SETTING)
+    return _WithImages(found, how) if how else found
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
@@ -80,18 +88,47 @@ def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -
 
 
 def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
-    packed, plain = chunk.note[_PACKED], io.BytesIO()
-    plain.writelines(compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read))
-    data = plain.getvalue()
-    offset, length = packed.get("shared", (0, 0))
-    chunk = replace(chunk, data=data, file_bytes=len(data), shared=data[offset : offset + length])
-    if "cuts" not in packed:
-        return format.decode(chunk)
-    cuts = np.frombuffer(packed["cuts"], "<i8").reshape(-1, 4).tolist()
+    packed = chunk.note[_PACKED]
+    pieces = compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read)
+    cuts = np.frombuffer(packed.get("cuts", b""), "<i8").reshape(-1, 4).tolist()
+    if cuts and "shared" not in packed:
+        # Cut by cut, so that the whole file is never in memory.
+        chunk = replace(chunk, file_bytes=cuts[-1][0] + cuts[-1][1])
+        contents = _cut_out(pieces, cuts)
+    else:
+        (plain := io.BytesIO()).writelines(pieces)
+        whole, (offset, length) = plain.getvalue(), packed.get("shared", (0, 0))
+        chunk = replace(chunk, file_bytes=len(whole), shared=whole[offset : offset + length])
+        cuts = cuts or [(chunk.offset, len(whole), chunk.rows, chunk.detail)]
+        contents = (whole[at : at + size] for at, size, _, _ in cuts)
+    chunk.keeper.unpacked_bytes = chunk.file_bytes
     parts = [
-        format.decode(
-            replace(chunk, data=data[at : at + size], offset=at, rows=rows, detail=detail)
-        )
-        for at, size, rows, detail in cuts
+        format.decode(replace(chunk, data=data, offset=at, rows=rows, detail=detail))
+        for data, (at, _, rows, detail) in zip(contents, cuts, strict=True)
     ]
-    return Joined(parts, [rows for _, _, rows, _ in cuts])
+    return parts[0] if len(parts) == 1 else Joined(parts, [rows for _, _, rows, _ in cuts])
+
+
+def _cut_out(pieces: Iterator[bytes], cuts: list[list[int]]) -> Iterator[bytes]:
+    """The bytes of cuts that follow each other, from the pieces of a file."""
+    piece, start = memoryview(b""), 0
+    for at, size, _, _ in cuts:
+        parts = [piece[at - start : at + size - start]]
+        while start + len(piece) < at + size:
+            start += len(piece)
+            if (more := next(pieces, None)) is None:
+                raise ValueError("it ends too early")
+            piece = memoryview(more)
+            parts.append(piece[max(0, at - start) : at + size - start])
+        yield b"".join(parts)
+
+
+class _WithImages:
+    """Rows whose images are not taken as RGB."""
+
+    def __init__(self, rows: Rows, how: str) -> None:
+        self._rows, self._how = rows, how
+        self.size_bytes = rows.size_bytes
+
+    def __getitem__(self, row: int, /) -> Sample:
+        return replace(pictures.taking(), how=self._how).run(self._rows.__getitem__, row)

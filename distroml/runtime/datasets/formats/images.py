@@ -58,7 +58,8 @@ class Images:
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         label = (Field("label", "int64"),) if settings["classes"] else ()
-        return (Field("image", "image"), *label), {"classes": settings["classes"]}
+        kept = {key: one for key, one in settings.items() if key != "class_level"}
+        return (Field("image", "image"), *label), kept
 
     def decode(self, chunk: Chunk) -> Rows:
         return _Image(chunk.data, chunk.note)

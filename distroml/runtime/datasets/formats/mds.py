@@ -169,11 +169,12 @@ class _Samples:
         self._layout = _layout_of(head[4 * (count + 2) : int(offsets[0])])
         last = np.searchsorted(offsets, chunk.offset + len(chunk.data), "right")
         self._starts = (offsets[chunk.detail : last] - chunk.offset).tolist()
-        self._data = chunk.data
+        self._data = chunk.keeper.kept(chunk.data)
         self.size_bytes = len(chunk.data) + 40 * len(self._starts)
 
     def __getitem__(self, row: int, /) -> Sample:
-        return self._layout.read(self._data, self._starts[row], self._layout.decoders)[0]
+        data = self._data[self._starts[row] : self._starts[row + 1]]
+        return self._layout.read(data, 0, self._layout.decoders)[0]
 
 
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:

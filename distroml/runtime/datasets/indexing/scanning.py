@@ -15,7 +15,7 @@ from typing import BinaryIO, Final, NamedTuple, cast
 from blake3 import blake3
 
 from distroml.datasets import Parsing
-from distroml.runtime.datasets.formats import compression, detection
+from distroml.runtime.datasets.formats import compression, detection, pictures
 from distroml.runtime.datasets.formats.decoding import as_one_chunk
 from distroml.runtime.datasets.formats.interface import BrokenFile, Cut, Scanned
 from distroml.runtime.datasets.formats.known import format_named
@@ -33,7 +33,7 @@ MAX_RUNS_IN_FLIGHT = 32
 MAX_BYTES_IN_FLIGHT = 2**26
 """Of the files that are fetched while an earlier one is scanned; none counts for more than it reads ahead."""
 LARGE_CHUNK_BYTES = 2**26
-"""Above this, people are warned."""
+"""Above this, stored or unpacked, people are warned."""
 PROGRESS_INTERVAL_S = 1.0
 
 _IN_MEMORY_BYTES: Final = 2**26
@@ -144,21 +144,23 @@ def _scan_streamed(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFil
 
 
 def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> Scanned:
+    taking = pictures.Taking(plan.settings.get(pictures.SETTING, "rgb"))
     try:
-        scanned = _scan_stored(plan, parsing, file, stream)
+        scanned = taking.run(_scan_stored, plan, parsing, file, stream)
     except BrokenFile as error:
         if parsing.on_error == "refuse":
             raise
         told = f"{file.name} is left out: {error.finding.reason}."
         return Scanned(skipped=1, findings=[error.finding], warnings=[told])
+    if parsing.images is None:
+        scanned.image_losses = taking.losses
+    largest = max([scanned.unpacked_bytes, *(cut.length for cut in scanned.cuts)])
     if not scanned.cuts:
         scanned.warnings.append(f"{file.name} has no samples.")
-    elif (largest := max(cut.length for cut in scanned.cuts)) > max(
-        LARGE_CHUNK_BYTES, 2 * parsing.chunk_bytes
-    ):
+    elif largest > max(LARGE_CHUNK_BYTES, 2 * parsing.chunk_bytes):
         scanned.warnings.append(
-            f"{file.name} can only be read in a piece of {largest / 2**20:,.0f} MiB, which takes memory and mixes "
-            "badly. `distroml dataset prepare` writes the dataset again in small chunks."
+            f"{file.name} can only be read in a piece of {largest / 2**20:,.0f} MiB, which takes memory or temporary "
+            "files, and mixes badly. `distroml dataset prepare` writes the dataset again in small chunks."
         )
     return scanned
 
@@ -186,6 +188,7 @@ def _scan_stored(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -
             raise BrokenFile(file.name, str(error)) from None
         unpacked_bytes = plain.tell()
         inner = _scan_plain(plan, parsing, file.name, cast(BinaryIO, plain))
+    inner.unpacked_bytes = max(inner.unpacked_bytes, unpacked_bytes)
     whole = Cut(0, file.size_bytes, 0, hasher.digest(HASH_BYTES))
     return as_one_chunk(inner, codec, unpacked_bytes, whole)
 

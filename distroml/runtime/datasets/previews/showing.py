@@ -66,7 +66,9 @@ def size_of(sample: Sample) -> int:
 
 def _images(value: Any) -> list[NDArray[np.uint8]]:
     found = value if isinstance(value, list) else [value]
-    return [one for one in found if isinstance(one, np.ndarray)]
+    arrays = [one for one in found if isinstance(one, np.ndarray)]
+    # Masks and the like are shown by their numbers.
+    return arrays if all(one.dtype == np.uint8 and one.shape[2:] == (3,) for one in arrays) else []
 
 
 def _pictured(images: list[NDArray[np.uint8]], *, has_room: bool) -> PreviewValue:

@@ -9,8 +9,9 @@ import operator
 import os
 import threading
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import Any, SupportsIndex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Literal, SupportsIndex
 
 import numpy as np
 
@@ -18,6 +19,7 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.data.keyed import Numbers
 from distroml.runtime.data.mixing import shares_of
 from distroml.runtime.data.order import Schedule
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.reading import collating
 from distroml.runtime.datasets.reading.batches import Batches, Collate
@@ -37,15 +39,31 @@ class Dataset:
     a map-style dataset for any DataLoader. Ids count through the members of a mix, one after the other; weights count
     only in ``batches`` and in jobs.
 
+    Args:
+        classes: by field, the names by which labels are numbered; other names follow them. By default the members of a mix
+            are numbered alike. False: each keeps its own numbers.
+
     Raises:
         InvalidDataset: there is no member, a weight is not positive, or the transform cannot be called.
     """
 
     def __init__(
-        self, members: Sequence[Member], *, transform: Transform | None = None, seed: int = 0
+        self,
+        members: Sequence[Member],
+        *,
+        transform: Transform | None = None,
+        seed: int = 0,
+        classes: Mapping[str, Sequence[str]] | Literal[False] | None = None,
     ) -> None:
         _check(members)
-        self.members, self.seed = tuple(members), seed
+        own = [labels.classes_of(one.index.summary) for one in members]
+        self.classes = labels.chosen(own, classes)
+        """By field, the name of each label: of image folders and of Hugging Face's ``ClassLabel``."""
+        self.members = tuple(
+            replace(one, renumbering=labels.renumbering(names, self.classes))
+            for one, names in zip(members, own, strict=True)
+        )
+        self.seed = seed
         self.transforms = Transforms(() if transform is None else [transform])
         self.first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
         """The id of each member's first sample, and then the number of all."""
@@ -79,6 +97,12 @@ class Dataset:
         changed = copy.copy(self)
         changed.transforms = Transforms([*self.transforms.functions, transform])
         changed.collate = collating.collate
+        return changed
+
+    def with_classes(self, classes: Mapping[str, Sequence[str]] | Literal[False]) -> Dataset:
+        """The same samples, with labels that are numbered as in ``classes``, such as those of the training data."""
+        changed, other = copy.copy(self), Dataset(self.members, classes=classes)
+        changed.members, changed.classes, changed._access = other.members, other.classes, None
         return changed
 
     def set_epoch(self, epoch: int) -> None:

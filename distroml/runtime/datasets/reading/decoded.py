@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -10,8 +11,11 @@ from functools import partial
 
 import numpy as np
 
+from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.formats.decoding import rows_of
-from distroml.runtime.datasets.formats.interface import Rows
+from distroml.runtime.datasets.formats.interface import Rows, Sample
+from distroml.runtime.datasets.formats.spilling import Budget, Keeper
+from distroml.runtime.datasets.opening import given_bytes
 from distroml.runtime.datasets.reading import threads, waits
 from distroml.runtime.datasets.reading.member import Member
 from distroml.runtime.datasets.recent import Recent
@@ -28,11 +32,17 @@ PASSED_BYTES = 16 * 1024**2
 """The same for a reader that passes through a larger dataset, and so would not meet them again before they are gone."""
 SHARED_BYTES = 64 * 1024**2
 """The same for what the chunks of a file share, such as its footer."""
+UNPACKED_BYTES = 1024**3
+"""What compressed chunks may take in memory, unless the variable says otherwise. The rest goes to temporary files."""
+UNPACKED_VARIABLE = "DISTROML_UNPACKED_BYTES"
+DECODERS = 4
+"""Chunks that are unpacked at a time."""
 
 
 @dataclass(slots=True, eq=False)
 class _Entry:
     key: int
+    keeper: Keeper
     rows: Rows | None = None
     error: Exception | None = None
     is_dropped: bool = False
@@ -57,6 +67,9 @@ class DecodedChunks:
         self._threads, self._most_threads = 0, max(map(_threads_for, members))
         self._problems: dict[_Entry, str] = {}
         self._shared = Recent[tuple[int, int], bytes](SHARED_BYTES)
+        given = given_bytes(os.environ, UNPACKED_VARIABLE)
+        self._budget = Budget(UNPACKED_BYTES if given is None else given)
+        self._decoders = threading.Semaphore(DECODERS)
         waits.announce_reader()
 
     def hold(self, keys: Iterable[int]) -> None:
@@ -71,6 +84,7 @@ class DecodedChunks:
             DataAway: one did not come within ``waits.AWAY_LIMIT_S``.
             InvalidDataset: one cannot be had or read. Only who needs it gets to know that.
         """
+        self._budget.trim()
         with self._changed:
             entries = self._hold(keys)
         if late := deque(entry for entry in entries if entry.rows is None):
@@ -105,7 +119,7 @@ class DecodedChunks:
 
     def _take_up(self, key: int) -> _Entry:
         if (entry := self._idle.pop(key)) is None:
-            entry = _Entry(key)
+            entry = _Entry(key, self._budget.keeper())
             self._queue.append(entry)
         self._held[key] = entry
         return entry
@@ -146,7 +160,10 @@ class DecodedChunks:
             self._fill(entry)
 
     def _fill(self, entry: _Entry) -> None:
-        load, note = partial(self._load, entry.key), partial(self._problems.__setitem__, entry)
+        load, note = (
+            partial(self._load, entry.key, entry.keeper),
+            partial(self._problems.__setitem__, entry),
+        )
         try:
             entry.rows = retried(
                 load, lambda: not (entry.is_dropped or threads.is_ending()), note, threads.pause
@@ -156,14 +173,17 @@ class DecodedChunks:
         finally:
             self._problems.pop(entry, None)
 
-    def _load(self, key: int) -> Rows:
+    def _load(self, key: int, keeper: Keeper) -> Rows:
         member, chunk = self._place_of(key)
         index, supply = self._members[member].index, self._members[member].supply
         data = supply.fetch(index.span(chunk))
         self.fetched_bytes += len(data)
         shared = self._shared_of(member, int(index.chunks["file"][chunk]))
-        with threads.decoding():
-            return rows_of(index, chunk, data, shared)
+        with self._decoders, threads.decoding():
+            rows = rows_of(index, chunk, data, shared, keeper)
+        self._budget.trim()
+        renumbering = self._members[member].renumbering
+        return _Renumbered(rows, renumbering) if renumbering else rows
 
     def _shared_of(self, member: int, file: int) -> bytes:
         if (span := self._members[member].index.shared_span(file)) is None:
@@ -179,6 +199,18 @@ class DecodedChunks:
     def _place_of(self, key: int) -> tuple[int, int]:
         member = int(np.searchsorted(self.first_keys, key, "right")) - 1
         return member, key - int(self.first_keys[member])
+
+
+class _Renumbered:
+    def __init__(self, rows: Rows, renumbering: dict[str, dict[int, int]]) -> None:
+        self._rows, self._renumbering = rows, renumbering
+        self.size_bytes = rows.size_bytes
+
+    def __getitem__(self, row: int, /) -> Sample:
+        sample = self._rows[row]
+        for field, moved in self._renumbering.items():
+            sample[field] = labels.renumbered(sample[field], moved)
+        return sample
 
 
 def _threads_for(member: Member) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from distroml.datasets import Lanes
 from distroml.runtime.data.lanes import LaneOrder
@@ -20,6 +20,8 @@ class Member:
     lanes: Lanes | None = None
     """None: the usual ones for its size."""
     weight: float = 1.0
+    renumbering: dict[str, dict[int, int]] = field(default_factory=dict)
+    """By field, the labels that are read as other numbers. A ``Dataset`` sets it."""
 
     @property
     def chosen_lanes(self) -> Lanes:
