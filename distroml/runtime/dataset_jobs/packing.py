@@ -62,8 +62,11 @@ class Packer(ABC):
 
 def fits_lines(source: Summary) -> bool:
     """Whether JSON Lines give the samples of a dataset back as they are."""
-    return source.format in ("jsonl", "text", "csv") or all(
-        one.type in _JSON_TYPES and not (one.classes or one.is_index) for one in source.fields
+    if source.format in ("jsonl", "text"):
+        return True
+    return all(
+        (source.format == "csv" or one.type in _JSON_TYPES) and not (one.classes or one.is_index)
+        for one in source.fields
     )
 
 

@@ -99,7 +99,7 @@ def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
         (plain := io.BytesIO()).writelines(pieces)
         whole, (offset, length) = plain.getvalue(), packed.get("shared", (0, 0))
         chunk = replace(chunk, file_bytes=len(whole), shared=whole[offset : offset + length])
-        cuts = cuts or [(chunk.offset, len(whole), chunk.rows, chunk.detail)]
+        cuts = cuts or [[chunk.offset, len(whole), chunk.rows, chunk.detail]]
         contents = (whole[at : at + size] for at, size, _, _ in cuts)
     chunk.keeper.unpacked_bytes = chunk.file_bytes
     parts = [
