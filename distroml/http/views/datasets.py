@@ -60,7 +60,10 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
     """A version with what its index says of it."""
 
     fields: list[FieldView]
-    classes: Annotated[list[str], Meta(description="of image folders: the name of each label")]
+    classes: Annotated[
+        list[str],
+        Meta(description="of image folders, or of the first ClassLabel: the name of each label"),
+    ]
     findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
     warnings: Annotated[tuple[str, ...], Meta(description="what its registration had to tell")]
     lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
@@ -102,7 +105,8 @@ def dataset_view(version: DatasetVersion) -> DatasetView:
 def dataset_details(version: DatasetVersion, summary: Summary) -> DatasetDetails:
     return DatasetDetails(
         fields=[FieldView(one.name, one.type) for one in summary.fields],
-        classes=summary.settings.get("classes", []),
+        classes=summary.settings.get("classes")
+        or next((list(one.classes) for one in summary.fields if one.classes), []),
         findings=[FindingView(one.file, one.line, one.reason) for one in summary.findings],
         warnings=summary.warnings,
         lanes=lanes_for(version.extent, shuffle=version.shuffle),

@@ -25,6 +25,8 @@ MAPPED_BYTES = 64 * 1024**2
 """Pages of mapped files are handed back to the kernel's cache when the process has gained so many."""
 
 _ALIGNMENT: Final = 64
+_WRITE_BYTES: Final = 2**16
+"""The kernel caches a file in pieces as large as its writes, and maps a whole piece for one sample."""
 
 Write = Callable[[bytes], None]
 
@@ -55,7 +57,9 @@ class Spilled:
     def write(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
-            count = os.pwrite(self._segment.descriptor, rest, self._offset + self._written_bytes)
+            count = os.pwrite(
+                self._segment.descriptor, rest[:_WRITE_BYTES], self._offset + self._written_bytes
+            )
             self._written_bytes += count
             rest = rest[count:]
 
