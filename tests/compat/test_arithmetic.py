@@ -89,6 +89,7 @@ async def test_a_paused_job_ends_with_the_bits_of_the_version_that_began_it(tmp_
         for node in cluster.nodes.values():
             node.power_off()
             node.start({**os.environ, **warm()["environ"]})
+        await cluster.until(client.cluster, lambda now: now["can_finish"], "its first report")
         await client.finish_upgrade()
         await client.resume(paused)
         assert await ending(paused) == (before, 1)
