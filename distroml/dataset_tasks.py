@@ -107,6 +107,8 @@ class Order(Struct, frozen=True, gc=False, kw_only=True):
     """How many samples there must be."""
     shard_size: int | None = None
     shuffle: bool = True
+    previous: DatasetVersion | None = None
+    """``index``: an earlier version at the same place, whose unchanged files are not read again."""
 
 
 class Lot(Struct, frozen=True, kw_only=True):

@@ -19,16 +19,28 @@ from distroml.spec_errors import NAME_RULE
 from distroml.text.lookalikes import lookalike
 
 FormatName = Literal[
-    "jsonl", "text", "csv", "parquet", "arrow", "webdataset", "mds", "tokens", "images"
+    "jsonl",
+    "text",
+    "csv",
+    "parquet",
+    "arrow",
+    "webdataset",
+    "mds",
+    "tokens",
+    "images",
+    "audio",
+    "npy",
 ]
 Quote = Literal["double", "single", "none"]
 Escape = Literal["quoted", "all", "none"]
 Orient = Literal["lines", "records", "columns", "index", "split", "table", "values"]
 Partitions = Literal["typed", "strings", "none"]
 MissingShards = Literal["warn", "refuse", "ignore"]
+SampleBy = Literal["line", "paragraph", "document"]
 BUILT_IN: Final = ("synthetic", "digits", "text")
 """Names that no registered dataset can have."""
 MAX_PATTERNS = 32
+MAX_COLUMNS = 256
 MAX_REFERENCE_CHARACTERS: Final = 73
 """A name, ``@`` and nine digits."""
 MAX_LISTED: Final = 8
@@ -39,9 +51,8 @@ _REFERENCE: Final = re.compile(
     r"(?P<name>[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)(@(?P<version>[1-9][0-9]{0,8}))?\Z"
 )
 
-_Patterns = Annotated[
-    tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=MAX_PATTERNS)
-]
+_Text = Annotated[str, Meta(min_length=1, max_length=255)]
+_Patterns = Annotated[tuple[_Text, ...], Meta(max_length=MAX_PATTERNS)]
 
 
 class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
@@ -106,6 +117,51 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             Literal["rgb", "stored", "bytes"],
             Meta(description="as photographs (default), with their stored values, or as files"),
+        ]
+        | None
+    ) = None
+    audio: (
+        Annotated[
+            Literal["decoded", "bytes"], Meta(description="as waveforms (default), or as files")
+        ]
+        | None
+    ) = None
+    sample_by: Annotated[SampleBy, Meta(description="what a sample of a text file is")] | None = (
+        None
+    )
+    split: (
+        Annotated[_Text, Meta(description="only the files of this split, such as train")] | None
+    ) = None
+    subset: (
+        Annotated[_Text, Meta(description="the configuration of a hub dataset that has several")]
+        | None
+    ) = None
+    columns: (
+        Annotated[
+            tuple[_Text, ...],
+            Meta(min_length=1, max_length=MAX_COLUMNS, description="only these fields"),
+        ]
+        | None
+    ) = None
+    casts: (
+        Annotated[
+            dict[_Text, _Text],
+            Meta(
+                min_length=1,
+                max_length=MAX_COLUMNS,
+                description="another type for a field, such as float32",
+            ),
+        ]
+        | None
+    ) = None
+    filter: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=2048,
+                description="only the samples for which this condition holds",
+            ),
         ]
         | None
     ) = None

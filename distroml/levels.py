@@ -219,6 +219,14 @@ FIELDS: Final[dict[str, int]] = {
     "Parsing.records_key": 10,
     "Parsing.partitions": 10,
     "Parsing.missing_shards": 10,
+    "Parsing.audio": 10,
+    "Parsing.sample_by": 10,
+    "Parsing.split": 10,
+    "Parsing.subset": 10,
+    "Parsing.columns": 10,
+    "Parsing.casts": 10,
+    "Parsing.filter": 10,
+    "Order.previous": 10,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level."""
 
@@ -256,6 +264,7 @@ VALUES: Final[dict[str, dict[object, int]]] = {
     "checkpointing.best_is": {"min": 1, "max": 1},
     "checkpointing.compression": {"none": 1, "zstd": 1},
     "early_stopping.best_is": {"min": 2, "max": 2},
+    "parsing.format": {"audio": 10, "npy": 10},
 }
 """Every choice in a specification, with the level that brought it. Older nodes would read a newer one and ignore it."""
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import csv
 import secrets
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Literal
@@ -19,7 +21,7 @@ from distroml.cli.terminal import note
 from distroml.client import AsyncClient, Json
 from distroml.client.calls.datasets import RUNNING
 from distroml.client.sizes import size
-from distroml.datasets import Escape, FormatName, MissingShards, Orient, Partitions, Quote
+from distroml.datasets import Escape, FormatName, MissingShards, Orient, Partitions, Quote, SampleBy
 from distroml.errors import InvalidRequest
 from distroml.text.quantities import parse_size
 
@@ -56,6 +58,13 @@ class Reading:
         context: tokens that a sample predicts.
         chunk_bytes: size of the parts in which files are fetched and mixed; default: 1MiB.
         images: rgb (default); stored: with their own channels and values, as masks need it; bytes: not decoded.
+        audio: decoded (default): as waveforms; bytes: not decoded.
+        sample_by: what a sample of a text file is; default: a line.
+        split: only the files of this split, such as train.
+        subset: the configuration of a hub dataset that has several.
+        columns: only these fields, with commas between them; may be repeated.
+        cast: FIELD=TYPE, such as score=float32; may be repeated.
+        filter: only the samples for which this holds, such as "lang == 'en' and score > 0.5".
     """
 
     format: FormatName | None = None
@@ -76,13 +85,42 @@ class Reading:
     context: int | None = None
     chunk_bytes: str | None = None
     images: Literal["rgb", "stored", "bytes"] | None = None
+    audio: Literal["decoded", "bytes"] | None = None
+    sample_by: SampleBy | None = None
+    split: str | None = None
+    subset: str | None = None
+    columns: Repeated = None
+    cast: Repeated = None
+    filter: str | None = None
 
     def keywords(self) -> Json:
         """As the client's method takes them."""
-        return asdict(self) | {
+        given = asdict(self)
+        del given["cast"]
+        return given | {
+            "columns": _names(self.columns) if self.columns else None,
+            "casts": _casts(self.cast) if self.cast else None,
             "delimiter": "\t" if self.delimiter in ("tab", "\\t") else self.delimiter,
             "chunk_bytes": _bytes(self.chunk_bytes, "--chunk-bytes"),
         }
+
+
+def _names(lists: Sequence[str]) -> list[str]:
+    """Each is read as a line of CSV, so a name with a comma goes in double quotes."""
+    return [name for line in csv.reader(lists, skipinitialspace=True) for name in line]
+
+
+def _casts(pairs: Sequence[str]) -> dict[str, str]:
+    casts: dict[str, str] = {}
+    for pair in pairs:
+        field, _, kind = pair.rpartition("=")
+        if not field or not kind:
+            raise InvalidRequest(
+                f"--cast takes FIELD=TYPE, such as score=float32; not {pair!r}.", field="--cast"
+            )
+        if casts.setdefault(field, kind) != kind:
+            raise InvalidRequest(f"--cast gives {field!r} two types.", field="--cast")
+    return casts
 
 
 _FOUND_OUT = Reading()
@@ -97,6 +135,7 @@ def add(
     reading: Reading = _FOUND_OUT,
     shuffle: Annotated[bool | None, Parameter(negative="--no-shuffle")] = None,
     total_samples: int | None = None,
+    reread: Switch = False,
     workers: Workers = None,
     no_wait: NoWait = False,
     project: Project = None,
@@ -106,9 +145,10 @@ def add(
 
     Args:
         name: of the dataset.
-        place: a directory or file that all nodes see, or a URL: s3://, gs://, az://.
+        place: a directory or file that all nodes see, or a URL: s3://, gs://, az://, hf://.
         shuffle: whether each epoch has an order of its own (the default).
         total_samples: fail unless there are exactly so many.
+        reread: read all files, also those that seem unchanged since the last version.
     """
     parsing = reading.keywords()
     return run_task(
@@ -119,6 +159,7 @@ def add(
             project=chosen_project(project),
             shuffle=shuffle,
             total_samples=total_samples,
+            reread=reread or None,
             workers=workers,
             **parsing,
         ),

@@ -52,6 +52,7 @@ class DatasetCalls(Calls):
         shuffle: bool | None = None,
         workers: int | None = None,
         key: str | None = None,
+        reread: bool | None = None,
         **parsing: Any,
     ) -> Json:
         """Begin to register the files at a place as the next version of ``name``. Returns the task.
@@ -61,6 +62,7 @@ class DatasetCalls(Calls):
             total_samples: it fails unless there are so many.
             shard_size, shuffle: as for ``DatasetRegistry.register``.
             workers: of its job; default: one on each node.
+            reread: read all files, also those that seem unchanged since the last version.
             parsing: fields of ``distroml.datasets.Parsing``, such as ``format="csv"``.
         """
         return await self._begin(
@@ -74,6 +76,7 @@ class DatasetCalls(Calls):
             shard_size=shard_size,
             shuffle=shuffle,
             workers=workers,
+            reread=reread,
         )
 
     async def datasets(self, *, project: str | None = None) -> Json:

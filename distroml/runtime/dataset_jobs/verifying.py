@@ -19,7 +19,7 @@ from distroml.runtime.datasets.stores.interface import DataStore
 
 def verify(rank: Rank, store: DataStore, index: Index) -> None:
     """Leave which files differ. The log names each of them."""
-    present = dict(store.list())
+    present = {file.name: file.size_bytes for file in store.list()}
     lots = cut_for_reading(index.files["size_bytes"])
 
     def check(number: int, reached: Reached) -> Lot:

@@ -32,6 +32,11 @@ _OF_ALL_FORMATS: Final = (
     "chunk_bytes",
     "partitions",
     "missing_shards",
+    "split",
+    "subset",
+    "columns",
+    "casts",
+    "filter",
 )
 
 

@@ -15,6 +15,8 @@ class Listed(NamedTuple):
     name: str
     """Relative to the store, with ``/`` between its parts."""
     size_bytes: int
+    stamp: str = ""
+    """Changes whenever its contents do, such as an ETag; empty where the store does not tell."""
 
 
 class Range(NamedTuple):
