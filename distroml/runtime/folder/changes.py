@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Collection
@@ -24,6 +25,8 @@ COMPARED_BYTES = 4096
 """A file was appended to if it has this much of the beginning and of the end of its last version."""
 MARKER_BYTES = 64
 """Scripts write so little at once."""
+CLOCK_SLACK_S = 0.05
+"""The times of files lag behind the wall clock by less than this."""
 
 
 def age_s(changed_ns: int) -> float:
@@ -45,6 +48,8 @@ class Changes:
     """Files and directories, with a time by which they were gone."""
     open: set[str] = field(default_factory=set)
     """Those of ``written`` that a process has not closed yet."""
+    saved_s: float = -math.inf
+    """``saved_ns`` by the monotonic clock."""
 
     def __bool__(self) -> bool:
         return self.has_save or bool(self.ongoing)
@@ -69,7 +74,7 @@ class Changes:
 
     @property
     def quiet_s(self) -> float:
-        return age_s(self.saved_ns)
+        return min(age_s(self.saved_ns), time.monotonic() - self.saved_s)
 
     def is_being_saved(self, ranks: Ranks) -> bool:
         """Whether a thread that has made some of them has more to write."""
@@ -108,8 +113,13 @@ class Finder:
         self._pinned, self._notices = pinned, notices
         self._early: set[str] = set()
         """Open files that were seen before the first step."""
+        self._before_s = self._scanned_s = ledger.began_s + ledger.versions[-1].moment.until_s
+        """When the scan before the last one began, and the last one. All these times are monotonic."""
+        self._opened_s: dict[str, float] = {}
+        self._saved_ns, self._saved_s = ledger.accepted_ns, -math.inf
 
     def find(self) -> Changes:
+        self._before_s, self._scanned_s = self._scanned_s, time.monotonic()
         ledger, listing = self._ledger, self._scanner.scan()
         changes = Changes(listing)
         if unreadable := self._scanner.unreadable:
@@ -133,6 +143,10 @@ class Finder:
         ledger.opened = {
             path: one for path, one in ledger.opened.items() if path in changes.written
         }
+        self._opened_s = {path: at for path, at in self._opened_s.items() if path in ledger.opened}
+        if changes.saved_ns > self._saved_ns:
+            self._saved_s = self._dated(changes.saved_ns)
+        self._saved_ns, changes.saved_s = max(changes.saved_ns, ledger.accepted_ns), self._saved_s
         return changes
 
     def probe(self, changes: Changes, ranks: Ranks, writers: Writers) -> None:
@@ -187,6 +201,21 @@ class Finder:
             return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
         return None
 
+    def _dated(self, changed_ns: int) -> float:
+        """When a change was made that the last scan was the first to find: not before the scan before it.
+
+        The wall clock may jump, or differ from a file server's. A save that seemed older than it is would be taken for
+        finished, and be put beside an earlier save of other nodes.
+        """
+        now_s = time.monotonic()
+        by_clock_s = now_s - age_s(changed_ns)
+        return by_clock_s if by_clock_s >= self._before_s - CLOCK_SLACK_S else now_s
+
+    def _open_for_s(self, path: str) -> float:
+        if path not in self._opened_s:
+            self._opened_s[path] = self._dated(self._ledger.opened[path])
+        return time.monotonic() - self._opened_s[path]
+
     def _fits(self, path: str) -> bool:
         if problem := trees.path_problem(path):
             self._notices.say("name", f"{path!r} is not kept: it {problem}")
@@ -206,8 +235,8 @@ class Finder:
         ledger, holders = self._ledger, file.holders()
         if path not in ledger.opened and not ranks.training:
             self._early.add(path)
-        opened_ns = ledger.opened.setdefault(path, file.stamp.changed_ns)
-        stands = age_s(opened_ns) >= DOUBT_S or (
+        ledger.opened.setdefault(path, file.stamp.changed_ns)
+        stands = self._open_for_s(path) >= DOUBT_S or (
             bool(holders)
             and (
                 any(one.appends or one.maps for one in holders)
@@ -236,7 +265,7 @@ class Finder:
             return False
         # Native threads are not seen to save.
         is_cut = is_complete(path, file.descriptor, file.stamp.size_bytes) is False
-        return not is_cut or age_s(opened_ns) >= PATIENCE_S
+        return not is_cut or self._open_for_s(path) >= PATIENCE_S
 
     def _has_outlasted_a_save(
         self, path: str, file: Held, holders: list[Holder], changes: Changes
@@ -248,7 +277,7 @@ class Finder:
             one.changed_ns for name, one in changes.written.items() if shape_of(name) != shape
         )
         outlasted_s = (max(others, default=0) - opened_ns) / 1e9
-        is_old = age_s(opened_ns) >= PATIENCE_S
+        is_old = self._open_for_s(path) >= PATIENCE_S
         if is_complete(path, file.descriptor, file.stamp.size_bytes) is False:
             return False
         if is_lines(file.descriptor):
