@@ -317,7 +317,7 @@ class Transport:
             self.urls,
             start=self._preferred,
             deadline=_now() + (self.timeout_s if timeout_s is None else timeout_s),
-            random=random.random,
+            random=random.SystemRandom().random,
             persist=persist,
         )
 

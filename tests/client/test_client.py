@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import random
 import threading
 from typing import Any
 
@@ -33,6 +34,14 @@ async def test_moves_on_from_a_node_that_is_gone_and_stays_with_the_one_that_ans
         assert await client.jobs() == {"jobs": []}
         assert await client.jobs(status="RUNNING", limit=5) == {"jobs": []}
         assert [asked[2] for asked in b.asked] == [{}, {"status": "RUNNING", "limit": "5"}]
+
+
+async def test_retries_leave_the_global_generator_to_the_users_code() -> None:
+    before = random.getstate()
+    async with client_of(REFUSED, timeout_s=0.3) as client:
+        with pytest.raises(DistroMLError):
+            await client.jobs()
+    assert random.getstate() == before
 
 
 async def test_a_write_keeps_its_key_when_a_node_dies_in_the_middle() -> None:

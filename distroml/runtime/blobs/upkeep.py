@@ -61,7 +61,7 @@ class TreeUpkeep(Rounds[Root]):
             if await self._make(repair.target, item.tree, repair.sources[0]):
                 holders.add(repair.target)
         lacking = placement.lacking(holders, staying, copies, self._voters) if holders else 0
-        pause_s = RETRY_S if lacking else RECHECK_S * random.uniform(0.75, 1.25)
+        pause_s = RETRY_S if lacking else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
         return Look(nodes, lacking, int(not holders), self._monotonic() + pause_s)
 
     async def _has(self, node: str, tree: str) -> bool:

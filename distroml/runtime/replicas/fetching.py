@@ -159,7 +159,7 @@ class Fetcher:
                 told = dict((await self.sizes([file], sources, enough_s=ENOUGH_S))[file])
             without = {peer for peer, size in told.items() if size == ABSENT}
             there = [peer for peer in told if peer in set(self._exchange.connected()) - without]
-            random.shuffle(there)
+            random.SystemRandom().shuffle(there)
             if not there:
                 raise NoGoodCopy(
                     f"No node that can be reached has {file.path}.", file.path, without

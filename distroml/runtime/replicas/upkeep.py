@@ -118,7 +118,7 @@ class Rounds(ABC, Generic[_Item]):
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S * random.uniform(0.75, 1.25))
+            await asyncio.sleep(LOOK_S * random.SystemRandom().uniform(0.75, 1.25))
             try:
                 await self.round()
             except Exception:  # one bad look must not end upkeep
@@ -204,7 +204,9 @@ class Upkeep(Rounds[_Kept]):
             repairs = placement.repairs(file.path, holders, staying, copies, self._voters)
             making += [self._make(checkpoint, file, one) for one in repairs]
         lacking -= sum(await asyncio.gather(*making))
-        pause_s = RETRY_S if lacking or lost else RECHECK_S * random.uniform(0.75, 1.25)
+        pause_s = (
+            RETRY_S if lacking or lost else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
+        )
         return Look(nodes, lacking, lost, self._monotonic() + pause_s)
 
     async def _holders(self, checkpoint: Checkpoint) -> dict[File, set[str]]:

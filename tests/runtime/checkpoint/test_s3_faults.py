@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import re
 import threading
 import time
@@ -84,7 +85,9 @@ def clean(proxy: FaultProxy, store: S3Store) -> Callable[[], None]:
 )
 def test_a_write_is_tried_again(store: S3Store, proxy: FaultProxy, fault: Fault) -> None:
     proxy.faults.append(fault)
+    users_generator = random.getstate()
     assert store.put_if_absent("x", [b"content" * 1000]).created
+    assert random.getstate() == users_generator, "a retry beside a step would change its result"
     assert fault.times == 0
     assert store.read("x") == b"content" * 1000
 

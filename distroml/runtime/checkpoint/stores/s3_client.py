@@ -164,7 +164,9 @@ class Requests:
             wait_s = None
             if failure.kind in again:
                 elapsed_s = time.monotonic() - began
-                wait_s = pause_s(attempt, elapsed_s, failure.asked_wait_s, random.random(), work_s)
+                wait_s = pause_s(
+                    attempt, elapsed_s, failure.asked_wait_s, random.SystemRandom().random(), work_s
+                )
             if wait_s is None:
                 raise Refused(failure, attempt)
             _log.info("%s at %s: %s; trying again", self.name, self.place.told, failure.detail)

@@ -121,7 +121,9 @@ class S3DataStore(BucketStore):
             if found.kind is not Kind.AGAIN:
                 break
             now_s = time.monotonic()
-            wait_s = pause_s(attempt, now_s - began_s, found.asked_wait_s, random.random())
+            wait_s = pause_s(
+                attempt, now_s - began_s, found.asked_wait_s, random.SystemRandom().random()
+            )
             if wait_s is None or attempt == RANGE_ATTEMPTS:
                 raise Refused(found, attempt)
             if now_s - tried_s >= silence_s:
