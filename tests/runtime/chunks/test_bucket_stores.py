@@ -39,13 +39,17 @@ def at(request, proxy):
     return lambda path: FsspecDataStore(StoreUrl("gs", BUCKET, f"{prefix}/{path}"), lambda: files)
 
 
+def sizes(store):
+    return {file.name: file.size_bytes for file in store.list()}
+
+
 def test_files_are_listed_and_read_in_ranges(at):
     store = at("data")
     for name, data in {ODD: b"0123456789", "empty": b"", "data": b"d", "a/.git/x": b"x"}.items():
         store.write(name, data)
     at("data2").write("neighbour", b"n")
 
-    assert dict(store.list()) == {ODD: 10, "empty": 0, "data": 1}
+    assert sizes(store) == {ODD: 10, "empty": 0, "data": 1}
     assert store.read(ODD, 2, 3) == (b"234", 10)
     assert store.read(ODD, 8, 100) == (b"89", 10)
     assert store.read(ODD, 10, 1) == store.read(ODD, 0, 0) == (b"", 10)
@@ -58,9 +62,34 @@ def test_files_are_listed_and_read_in_ranges(at):
 def test_a_url_may_name_one_file(at):
     at("data").write("train.csv", b"a,b")
     at("data").write("train.csv.old", b"other")
-    assert dict(at("data/train.csv").list()) == {"train.csv": 3}
+    assert sizes(at("data/train.csv")) == {"train.csv": 3}
     assert at("data/train.csv").read("train.csv", 0, 9) == (b"a,b", 3)
     assert not list(at("data/train").list())
+
+
+@pytest.mark.parametrize("path", ["", "/a"], ids=["folder", "one file"])
+def test_the_stamp_of_an_object_changes_with_its_contents(proxy, path):
+    url = f"s3://{BUCKET}/{secrets.token_hex(8)}{{}}?endpoint={proxy.url}"
+    stamps = []
+    for data in (b"one", b"one", b"two"):
+        open_store(url.format("")).write("a", data)
+        proxy.forget()
+        stamps += [file.stamp for file in open_store(url.format(path)).list()]
+        assert len(proxy.seen) == 1 + bool(path)
+    assert stamps[0] == stamps[1] != stamps[2]
+
+
+@pytest.mark.parametrize(
+    ("told", "stamp"),
+    [({"generation": "17", "etag": "CJ"}, "17"), ({"etag": '"0x8D"'}, "0x8D"), ({}, "")],
+    ids=["gcsfs", "adlfs", "neither"],
+)
+def test_the_stamp_is_what_the_listing_of_fsspec_tells(monkeypatch, told, stamp):
+    files = fsspec.filesystem("memory", skip_instance_cache=True)
+    found = {f"{BUCKET}/x/a": {"type": "file", "size": 3, **told}}
+    monkeypatch.setattr(files, "find", lambda path, detail: found)
+    store = FsspecDataStore(StoreUrl("gs", BUCKET, "x"), lambda: files)
+    assert list(store.list()) == [("a", 3, stamp)]
 
 
 @pytest.mark.parametrize(
@@ -79,7 +108,7 @@ def test_one_file_is_found_where_a_listing_of_it_has_no_details(monkeypatch):
     files, key = fsspec.filesystem("memory", skip_instance_cache=True), secrets.token_hex(8)
     files.pipe_file(f"{BUCKET}/{key}", b"a,b")
     monkeypatch.setattr(files, "find", lambda path, detail: [path])
-    assert dict(FsspecDataStore(StoreUrl("az", BUCKET, key), lambda: files).list()) == {key: 3}
+    assert sizes(FsspecDataStore(StoreUrl("az", BUCKET, key), lambda: files)) == {key: 3}
 
 
 def test_a_bucket_that_is_not_found_is_not_waited_for(monkeypatch):
@@ -111,7 +140,7 @@ def test_a_listing_goes_through_all_pages(proxy, monkeypatch):
     for number in range(5):
         store.write(f"{number}.txt", b"x")
     proxy.faults.append(Fault(lambda asked: asked.named("continuation"), answer=(503, "SlowDown")))
-    assert sorted(dict(store.list())) == [f"{number}.txt" for number in range(5)]
+    assert sorted(sizes(store)) == [f"{number}.txt" for number in range(5)]
 
 
 def test_a_range_is_one_request_and_nothing_is_written(proxy):

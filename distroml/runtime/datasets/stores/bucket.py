@@ -23,12 +23,12 @@ class BucketStore(ABC):
 
     def list(self) -> Iterator[Listed]:
         is_empty = True
-        for key, size_bytes in self._below(self._folder):
-            if names.is_listed(name := key.removeprefix(self._folder)):
+        for found in self._below(self._folder):
+            if names.is_listed(name := found.name.removeprefix(self._folder)):
                 is_empty = False
-                yield Listed(name, size_bytes)
-        if is_empty and self._prefix and (size := self._size_of(self._prefix)) is not None:
-            yield Listed(self._base, size)
+                yield found._replace(name=name)
+        if is_empty and self._prefix and (only := self._object(self._prefix)) is not None:
+            yield only._replace(name=self._base)
         elif is_empty and "*" in self._base:
             advice = names.as_pattern(self._prefix)
             raise InvalidDataset(f"There are no files in {self.url}. {advice}")
@@ -37,9 +37,9 @@ class BucketStore(ABC):
         below = self._key_of(name)
         if name != self._base:
             return below
-        if self._is_one_file is None and self._size_of(below) is not None:
+        if self._is_one_file is None and self._object(below) is not None:
             self._is_one_file = False
-        if self._is_one_file is None and self._size_of(self._prefix) is not None:
+        if self._is_one_file is None and self._object(self._prefix) is not None:
             self._is_one_file = True
         return self._prefix if self._is_one_file else below
 
@@ -47,9 +47,9 @@ class BucketStore(ABC):
         return self._folder + names.checked(name, self.url)
 
     @abstractmethod
-    def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
-        """Keys and sizes."""
+    def _below(self, prefix: str) -> Iterator[Listed]:
+        """Objects, with their keys as names."""
 
     @abstractmethod
-    def _size_of(self, key: str) -> int | None:
+    def _object(self, key: str) -> Listed | None:
         """None if there is no such object."""

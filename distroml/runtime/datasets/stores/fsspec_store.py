@@ -14,7 +14,7 @@ from distroml.runtime.checkpoint.stores.fsspec_store import connected
 from distroml.runtime.checkpoint.stores.redaction import redacted
 from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.bucket import BucketStore
-from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.store_urls import StoreUrl
 
 _REFUSING_STATUSES = (400, 401, 403)
@@ -37,9 +37,10 @@ class FsspecDataStore(BucketStore):
 
     def read(self, name: str, offset: int, length: int) -> Range:
         key = self._key_to_read(name)
-        file_bytes = self._size_of(key)  # fsspec does not pass on what a range's answer says of it
-        if file_bytes is None:
+        file = self._object(key)  # fsspec does not pass on what a range's answer says of its size
+        if file is None:
             raise names.missing(name, self.url)
+        file_bytes = file.size_bytes
         end = min(file_bytes, offset + length)
         if offset >= end:
             return Range(b"", file_bytes)
@@ -53,7 +54,7 @@ class FsspecDataStore(BucketStore):
         with self._using(f"write {name!r} to") as files:
             files.pipe_file(f"{self._bucket}/{self._key_of(name)}", data)
 
-    def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
+    def _below(self, prefix: str) -> Iterator[Listed]:
         with self._using("list") as files:
             try:
                 found = files.find(f"{self._bucket}/{prefix}".rstrip("/"), detail=True)
@@ -69,15 +70,15 @@ class FsspecDataStore(BucketStore):
             # Implementations differ in whether a slash comes first.
             key = path.lstrip("/").removeprefix(f"{self._bucket}/")
             if about["type"] == "file" and key.startswith(prefix):
-                yield key, int(about["size"])
+                yield _listed(key, about)
 
-    def _size_of(self, key: str) -> int | None:
+    def _object(self, key: str) -> Listed | None:
         with self._using("read") as files:
             try:
                 about = files.info(f"{self._bucket}/{key}")
             except FileNotFoundError:
                 return None
-        return int(about["size"]) if about["type"] == "file" else None
+        return _listed(key, about) if about["type"] == "file" else None
 
     @contextmanager
     def _using(self, action: str) -> Iterator[Any]:
@@ -100,6 +101,12 @@ class FsspecDataStore(BucketStore):
                 if pid not in self._opened:
                     self._opened[pid] = self._connect()
         return self._opened[pid]
+
+
+def _listed(key: str, about: dict[str, Any]) -> Listed:
+    # Google's ETag also changes with an object's metadata; its generation only with the contents.
+    stamp = about.get("generation") or about.get("etag") or ""
+    return Listed(key, int(about["size"]), str(stamp).strip('"'))
 
 
 def _is_refusal(error: Exception) -> bool:

@@ -30,7 +30,7 @@ from distroml.runtime.checkpoint.stores.s3_client import (
 from distroml.runtime.checkpoint.stores.s3_errors import NEEDS, RENEW, Incomplete, Kind
 from distroml.runtime.datasets.stores import names, s3_ranges, s3_signing
 from distroml.runtime.datasets.stores.bucket import BucketStore
-from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.runtime.datasets.stores.s3_signing import Keys, Signing
 from distroml.store_urls import StoreSettings, StoreUrl
 
@@ -70,9 +70,9 @@ class S3DataStore(BucketStore):
         if found is not None:
             self._has_read = True
             return found
-        if (file_bytes := self._size_of(key)) is None:
+        if (file := self._object(key)) is None:
             raise names.missing(name, self._name)
-        return Range(b"", file_bytes)
+        return Range(b"", file.size_bytes)
 
     def write(self, name: str, data: bytes) -> None:
         self._do(
@@ -84,19 +84,19 @@ class S3DataStore(BucketStore):
             ChecksumSHA256=base64.b64encode(hashlib.sha256(data).digest()).decode(),
         )
 
-    def _below(self, prefix: str) -> Iterator[tuple[str, int]]:
+    def _below(self, prefix: str) -> Iterator[Listed]:
         after: dict[str, Any] = {}
         while True:
             page = self._do("list", "list_objects_v2", Prefix=prefix, MaxKeys=PAGE_KEYS, **after)
-            yield from ((one["Key"], one["Size"]) for one in page.get("Contents", ()))
+            yield from _objects(page)
             if not page.get("IsTruncated"):
                 return
             after = {"ContinuationToken": page["NextContinuationToken"]}
 
-    def _size_of(self, key: str) -> int | None:
+    def _object(self, key: str) -> Listed | None:
         # Unlike HEAD, this tells a missing object from a missing bucket. A key sorts before all that begin with it.
         page = self._do("list", "list_objects_v2", Prefix=key, MaxKeys=1)
-        return next((one["Size"] for one in page.get("Contents", ()) if one["Key"] == key), None)
+        return next((one for one in _objects(page) if one.name == key), None)
 
     # --- ranges ---
 
@@ -192,6 +192,11 @@ class S3DataStore(BucketStore):
         is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
         may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
         return DataAway(said) if may_pass else InvalidDataset(said)
+
+
+def _objects(page: dict[str, Any]) -> Iterator[Listed]:
+    for one in page.get("Contents", ()):
+        yield Listed(one["Key"], one["Size"], one.get("ETag", "").strip('"'))
 
 
 async def _signing_of(client: Any) -> Signing | None:
