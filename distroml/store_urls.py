@@ -8,6 +8,9 @@
 ``az://container/prefix?account=NAME`` Azure Blob Storage
 =====================================  ==============================================================================
 
+Datasets may also lie in ``hf://datasets/OWNER/NAME[@REVISION][/PATH]``, and their buckets have the options ``anonymous``
+and ``requester_pays``.
+
 A URL is replicated with the job and shown by the API, so it never holds a credential: one that seems to is refused, and
 no error repeats any of it.
 """
@@ -15,14 +18,17 @@ no error repeats any of it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
 
 LOCAL = "local"
+HUB = "hf"
+ANONYMOUS, REQUESTER_PAYS = "anonymous", "requester_pays"
 MAX_PREFIX_CHARACTERS = 512
 MAX_PREFIX_BYTES = 930
 """Buckets take names of 1,024 bytes of UTF-8; the shortest path of a shard needs the rest."""
@@ -31,22 +37,35 @@ _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}\Z")
 _REGION = re.compile(r"[A-Za-z0-9-]{1,64}\Z")
 _ACCOUNT = re.compile(r"[a-z0-9]{3,24}\Z")
 _BOOLEAN = re.compile(r"(true|false)\Z")
+_GOOGLE_PROJECT = re.compile(r"(?!(true|false)\Z)[a-z0-9][a-z0-9.:-]{4,98}[a-z0-9]\Z")
+_HUB_PATH = re.compile(
+    r"(?P<repository>(/\w[\w.-]{0,95}){0,2})"
+    # These two kinds of revisions are written with their slashes, as huggingface_hub takes them.
+    r"(@(?P<revision>refs/convert/[\w.-]+|refs/pr/\d+|[^/]{1,255}))?(?P<path>/.*)?\Z",
+    re.ASCII,
+)
+_HUB_FORM = "hf://datasets/OWNER/NAME, and then @REVISION and /PATH if you want them"
 _SECRET = re.compile(
     r"key|secret|token|password|passwd|credential|signature|\bsig\b|\bsas\b|connection",
     re.IGNORECASE,
 )
+
+_Check = Callable[[str, str], str]
+"""Of an option's value and the name of the field."""
 
 
 class StoreUrl(Struct, frozen=True):
     """A store's name, understood."""
 
     scheme: str
-    """``local``, ``file``, ``s3``, ``gs`` or ``az``."""
+    """``local``, ``file``, ``s3``, ``gs``, ``az`` or ``hf``."""
     place: str = ""
-    """Directory, bucket or container; empty for ``local``."""
+    """Directory, bucket, container or ``datasets/OWNER/NAME``; empty for ``local``."""
     prefix: str = ""
     """What all keys begin with, without slashes around it."""
     options: dict[str, str] = {}
+    revision: str = ""
+    """Of a repository: a branch, a tag or a commit."""
 
 
 class StoreSettings(Struct, frozen=True, kw_only=True):
@@ -59,12 +78,21 @@ class StoreSettings(Struct, frozen=True, kw_only=True):
 
 
 def parse_store(name: str, field: str) -> StoreUrl:
-    """The store that ``name`` means; touches nothing.
+    """The store of checkpoints that ``name`` means; touches nothing.
 
     Raises:
         InvalidSpec: it is not a valid store name; says what is wrong without repeating it, and
             names ``field``.
     """
+    return _parsed(name, field, _OPTIONS)
+
+
+def parse_project_store(name: str, field: str) -> StoreUrl:
+    """One of a project's ``stores``. It may be for datasets alone, and ``hf://`` may end before a repository."""
+    return _parsed(name, field, _DATA_OPTIONS)
+
+
+def _parsed(name: str, field: str, schemes: Mapping[str, Mapping[str, _Check]]) -> StoreUrl:
     if name == LOCAL:
         return StoreUrl(LOCAL)
     try:
@@ -73,19 +101,21 @@ def parse_store(name: str, field: str) -> StoreUrl:
         options = parse_qsl(url.query, keep_blank_values=True, strict_parsing=bool(url.query))
     except ValueError:
         raise InvalidSpec(f"{field} is not a URL.", field=field) from None
-    if (parse := _SCHEMES.get(url.scheme)) is None or "://" not in name:
-        kinds = ", ".join(f"{scheme}://…" for scheme in _SCHEMES)
+    if url.scheme not in schemes or "://" not in name:
+        kinds = ", ".join(f"{scheme}://…" for scheme in schemes)
         raise InvalidSpec(f"{field} must be {LOCAL}, or a URL: {kinds}.", field=field)
     if "@" in url.netloc:
         raise _credentials(field, url.scheme)
     if url.fragment or "#" in name:
         raise InvalidSpec(f"{field}: the URL of a store has no part after '#'.", field=field)
-    known = _OPTIONS[url.scheme]
+    known = schemes[url.scheme]
     found: dict[str, str] = {}
     for key, value in options:
         if key not in known:
             if _SECRET.search(key):
                 raise _credentials(field, url.scheme)
+            if key in _DATA_OPTIONS[url.scheme]:
+                raise InvalidSpec(f"{field}: {key} is only for datasets.", field=field)
             has = f"it has: {', '.join(known)}" if known else "it has none"
             raise InvalidSpec(
                 f"{field}: {url.scheme}:// has no such option in its query; {has}.", field=field
@@ -93,7 +123,10 @@ def parse_store(name: str, field: str) -> StoreUrl:
         if key in found:
             raise InvalidSpec(f"{field}: {key} is given twice.", field=field)
         found[key] = known[key](value, field)
-    return parse(url.netloc, unquote(url.path), found, field)
+    if url.scheme == HUB:
+        return _repository(url.netloc, url.path, field)
+    found = _access(url.scheme, found, field)
+    return _SCHEMES[url.scheme](url.netloc, unquote(url.path), found, field)
 
 
 def parse_data_url(text: str, field: str) -> StoreUrl:
@@ -105,17 +138,21 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
     if text.startswith("/"):
         text = f"file://{quote('/' + text.lstrip('/'), errors='replace')}"
     scheme, mark, _ = text.partition("://")
-    if not mark or scheme.lower() not in _SCHEMES:
-        kinds = ", ".join(f"{one}://…" for one in _SCHEMES)
+    if not mark or scheme.lower() not in _DATA_OPTIONS:
+        kinds = ", ".join(f"{one}://…" for one in _DATA_OPTIONS)
         advice = " Download the files to such a place first." if mark else ""
+        if "://huggingface.co/datasets/" in text:
+            advice = f" For a dataset of Hugging Face, write {_HUB_FORM}."
         raise InvalidSpec(
             f"{field} must be an absolute path, or a URL: {kinds}.{advice}", field=field
         )
     try:
-        url = parse_store(text, field)
+        url = _parsed(text, field, _DATA_OPTIONS)
     except InvalidSpec as error:
         detail = error.detail.replace("/mnt/checkpoints", "/mnt/data")
         raise InvalidSpec(detail, field=field) from None
+    if url.scheme == HUB and url.place.count("/") < 2:
+        raise _no_repository(field)
     if url.scheme != "file":
         return url
     parts = (part for part in url.place.split("/") if part not in ("", "."))
@@ -124,7 +161,9 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
 
 def data_url(url: StoreUrl) -> str:
     """The one way to write a place; ``parse_data_url`` gives it back."""
-    path = quote(f"{url.place}/{url.prefix}".rstrip("/"), safe="/=@+,:")
+    place, prefix = (quote(one, safe="/=@+,:") for one in (url.place, url.prefix))
+    revision = f"@{quote(url.revision, safe='')}" if url.revision else ""
+    path = f"{place}{revision}/{prefix}".rstrip("/")
     query = urlencode(sorted(url.options.items()), safe=":/")
     return f"{url.scheme}://{path}{'?' if query else ''}{query}"
 
@@ -134,11 +173,35 @@ def is_on_disk(place: str) -> bool:
     return place.lower().startswith(("/", "file:"))
 
 
+def is_for_datasets_only(place: str) -> bool:
+    """Whether a URL has a scheme or an option that checkpoints do not have."""
+    scheme, _, rest = place.partition("://")
+    options = dict(parse_qsl(rest.partition("?")[2]))
+    return scheme.lower() == HUB or ANONYMOUS in options or REQUESTER_PAYS in options
+
+
+def is_read_only(url: StoreUrl) -> bool:
+    return url.scheme == HUB or ANONYMOUS in url.options
+
+
+def without_revision(place: str) -> str:
+    """The place of a dataset, equal for all commits of a repository."""
+    return data_url(replace(parse_data_url(place, "url"), revision=""))
+
+
 def is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
-    """Options count too: another endpoint is another server, and would be sent the node's credentials."""
+    """Options count too: another endpoint is another server, and would be sent the node's credentials.
+
+    ``inner`` may do without the credentials or the payment that ``outer`` allows, but not the other way round.
+    """
     below, above = (f"{one.place}/{one.prefix}".rstrip("/") + "/" for one in (inner, outer))
-    same_server = (inner.scheme, inner.options) == (outer.scheme, outer.options)
-    return same_server and below.startswith(above)
+    wanted, allowed = dict(inner.options), dict(outer.options)
+    if ANONYMOUS not in allowed:
+        wanted.pop(ANONYMOUS, None)
+    if REQUESTER_PAYS not in wanted:
+        allowed.pop(REQUESTER_PAYS, None)
+    same_server = (inner.scheme, wanted) == (outer.scheme, allowed)
+    return same_server and outer.revision in ("", inner.revision) and below.startswith(above)
 
 
 def check_endpoint(value: str, field: str) -> str:
@@ -203,6 +266,44 @@ def _bucket(scheme: str) -> Callable[[str, str, dict[str, str], str], StoreUrl]:
     return parse
 
 
+def _repository(kind: str, path: str, field: str) -> StoreUrl:
+    found = _HUB_PATH.match(path.rstrip("/"))
+    if kind != "datasets" or found is None:
+        raise _no_repository(field)
+    place, revision = kind + found["repository"], unquote(found["revision"] or "")
+    prefix = unquote(found["path"] or "").strip("/")
+    if (revision or prefix) and place.count("/") < 2:
+        raise _no_repository(field)
+    if not all(_is_prefix(one) for one in (revision, prefix) if one):
+        raise InvalidSpec(
+            f"{field}: a revision and a path must each be at most {MAX_PREFIX_CHARACTERS} characters "
+            "without empty parts, '.', '..' and control characters.",
+            field=field,
+        )
+    return StoreUrl(HUB, place, prefix, revision=revision)
+
+
+def _no_repository(field: str) -> InvalidSpec:
+    return InvalidSpec(f"{field}: a dataset of Hugging Face is {_HUB_FORM}.", field=field)
+
+
+def _access(scheme: str, options: dict[str, str], field: str) -> dict[str, str]:
+    """The options of a bucket, in which ``anonymous`` and ``requester_pays`` are present only if they are on."""
+    off = {key for key in (ANONYMOUS, REQUESTER_PAYS) if options.get(key) == "false"}
+    options = {key: value for key, value in options.items() if key not in off}
+    if ANONYMOUS in options and REQUESTER_PAYS in options:
+        raise InvalidSpec(
+            f"{field}: a requester who pays cannot be anonymous; give one of the two options.",
+            field=field,
+        )
+    if ANONYMOUS in options and scheme == "az" and "account" not in options:
+        raise InvalidSpec(
+            f"{field}: a public container needs account=NAME, the storage account that has it.",
+            field=field,
+        )
+    return options
+
+
 def _is_prefix(prefix: str) -> bool:
     return (
         len(prefix) <= MAX_PREFIX_CHARACTERS
@@ -211,7 +312,7 @@ def _is_prefix(prefix: str) -> bool:
     )
 
 
-def _matching(pattern: re.Pattern[str], what: str) -> Callable[[str, str], str]:
+def _matching(pattern: re.Pattern[str], what: str) -> _Check:
     def check(value: str, field: str) -> str:
         if not pattern.match(value):
             raise InvalidSpec(f"{field}: {what}.", field=field)
@@ -234,7 +335,7 @@ _SCHEMES: dict[str, Callable[[str, str, dict[str, str], str], StoreUrl]] = {
     "gs": _bucket("gs"),
     "az": _bucket("az"),
 }
-_OPTIONS: dict[str, dict[str, Callable[[str, str], str]]] = {
+_OPTIONS: dict[str, dict[str, _Check]] = {
     "file": {},
     "s3": {
         "endpoint": check_endpoint,
@@ -244,7 +345,25 @@ _OPTIONS: dict[str, dict[str, Callable[[str, str], str]]] = {
     "gs": {},
     "az": {"account": _matching(_ACCOUNT, "account must be the name of a storage account")},
 }
+_PUBLIC = {ANONYMOUS: _matching(_BOOLEAN, "anonymous must be true or false")}
+_DATA_OPTIONS: dict[str, dict[str, _Check]] = {
+    "file": {},
+    "s3": {
+        **_OPTIONS["s3"],
+        **_PUBLIC,
+        REQUESTER_PAYS: _matching(_BOOLEAN, "requester_pays must be true or false"),
+    },
+    "gs": {
+        **_PUBLIC,
+        REQUESTER_PAYS: _matching(
+            _GOOGLE_PROJECT, "requester_pays must be the id of the Google Cloud project that pays"
+        ),
+    },
+    "az": {**_OPTIONS["az"], **_PUBLIC},
+    HUB: {},
+}
 _WHERE_SECRETS_GO = {
+    HUB: "HF_TOKEN in their environment",
     "file": "file:// needs none",
     "s3": "--s3-credentials-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in their environment",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS in their environment",

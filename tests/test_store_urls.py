@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 
 from distroml.errors import InvalidSpec
 from distroml.spec import convert_spec
-from distroml.store_urls import LOCAL, StoreUrl, parse_store
+from distroml.store_urls import (
+    LOCAL,
+    StoreUrl,
+    data_url,
+    is_within,
+    parse_data_url,
+    parse_project_store,
+    parse_store,
+    without_revision,
+)
 
 
 @pytest.mark.parametrize(
@@ -120,3 +129,77 @@ def test_any_text_is_a_store_or_refused(text: str) -> None:
         except InvalidSpec:
             continue
         assert ".." not in url.prefix.split("/")
+
+
+@pytest.mark.parametrize(
+    ("text", "spelt"),
+    [
+        ("hf://datasets/a/b/", "hf://datasets/a/b"),
+        ("hf://datasets/a/b@v1.0/c d/e@f", "hf://datasets/a/b@v1.0/c%20d/e@f"),
+        ("hf://datasets/a/b/c@d", "hf://datasets/a/b/c@d"),
+        ("hf://datasets/a/b@refs/pr/7/c", "hf://datasets/a/b@refs%2Fpr%2F7/c"),
+        ("s3://bucket/a?requester_pays=false&anonymous=true", "s3://bucket/a?anonymous=true"),
+        ("gs://bucket?requester_pays=my-project", "gs://bucket?requester_pays=my-project"),
+    ],
+)
+def test_a_source_of_datasets_has_one_spelling_and_takes_no_checkpoints(
+    text: str, spelt: str
+) -> None:
+    url = parse_data_url(text, "url")
+    assert (data_url(url), parse_data_url(spelt, "url")) == (spelt, url)
+    with pytest.raises(InvalidSpec, match=r"only for datasets|must be local, or a URL"):
+        parse_store(text, "store")
+
+
+def test_all_commits_of_a_repository_are_one_place() -> None:
+    assert without_revision("hf://datasets/a/b@c/d") == "hf://datasets/a/b/d"
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("hf://acme/model", "hf://datasets/OWNER/NAME"),
+        ("hf://datasets/squad", "hf://datasets/OWNER/NAME"),
+        ("hf://datasets/a@v1/b", "hf://datasets/OWNER/NAME"),
+        ("hf://datasets/a/../b", "hf://datasets/OWNER/NAME"),
+        ("https://huggingface.co/datasets/a/b", "write hf://datasets/OWNER/NAME"),
+        ("hf://datasets/a/b/%2E%2E/c", "without empty parts"),
+        ("hf://datasets/a/b@..", "without empty parts"),
+        ("hf://datasets/a/b?token=hunter2", "HF_TOKEN in their environment"),
+        ("hf://hunter2@datasets/a/b", "HF_TOKEN in their environment"),
+        ("hf://datasets/a/b?endpoint=http://mirror", "it has none"),
+        ("s3://bucket?anonymous=true&requester_pays=true", "cannot be anonymous"),
+        ("gs://bucket?requester_pays=true", "project that pays"),
+        ("az://container?anonymous=true", "needs account=NAME"),
+    ],
+)
+def test_a_wrong_source_of_datasets_is_refused(text: str, said: str) -> None:
+    with pytest.raises(InvalidSpec, match=said) as raised:
+        parse_data_url(text, "url")
+    assert "hunter2" not in raised.value.detail
+
+
+@pytest.mark.parametrize(
+    ("inner", "outer", "is_allowed"),
+    [
+        ("hf://datasets/a/b@v1/c", "hf://datasets", True),
+        ("hf://datasets/a/b@v1/c", "hf://datasets/a/b", True),
+        ("hf://datasets/ab/c", "hf://datasets/a", False),
+        ("hf://datasets/a/b", "hf://datasets/a/b@v1", False),
+        ("s3://bucket/a?anonymous=true", "s3://bucket", True),
+        ("s3://bucket/a", "s3://bucket?anonymous=true", False),
+        ("s3://bucket/a", "s3://bucket?requester_pays=true", True),
+        ("s3://bucket/a?requester_pays=true", "s3://bucket", False),
+        (
+            "gs://bucket?requester_pays=other-project",
+            "gs://bucket?requester_pays=my-project",
+            False,
+        ),
+    ],
+)
+def test_a_project_s_store_gives_no_more_than_it_names(
+    inner: str, outer: str, is_allowed: bool
+) -> None:
+    assert (
+        is_within(parse_data_url(inner, "url"), parse_project_store(outer, "stores")) is is_allowed
+    )

@@ -22,12 +22,13 @@ from distroml.runtime.data.sizing import lanes_for
 from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.index import Index, decode
 from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.indexing.streams import once_back
 from distroml.runtime.datasets.node_link import NodeLink
 from distroml.runtime.datasets.opening import of_job, own_supply
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.reading.transforms import Transform
 from distroml.runtime.datasets.reading.waits import patiently
-from distroml.runtime.datasets.stores.opening import open_store
+from distroml.runtime.datasets.stores.opening import at_commit, open_store
 from distroml.text.quantities import counted
 
 REMEMBERED_DATASETS = 16
@@ -186,7 +187,7 @@ def _through_client(reference: str, url: str | None, project: str | None) -> Mem
 
 
 def _on_the_spot(place: Place, how: Parsing) -> Member:
-    where = absolute(place)
+    where = once_back(lambda: at_commit(absolute(place)))
     index = build_index(open_store(where), how)
     if skipped := index.summary.skipped:
         first = index.summary.findings[0]

@@ -14,7 +14,14 @@ from distroml.model import Job
 from distroml.model.lineage import Link, not_continued
 from distroml.runtime.blobs.possession import Sender
 from distroml.spec import JobSpec
-from distroml.store_urls import LOCAL, is_within, parse_data_url, parse_store
+from distroml.store_urls import (
+    LOCAL,
+    is_on_disk,
+    is_within,
+    parse_data_url,
+    parse_project_store,
+    parse_store,
+)
 
 MAX_SHOWN = 5
 """Jobs that a refusal names."""
@@ -109,7 +116,7 @@ def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
         return
     project, wanted = state.project(spec.project), parse_store(spec.checkpointing.store, _STORE)
     allowed = project.stores if project else ()
-    if not any(is_within(wanted, parse_store(one, _STORE)) for one in allowed):
+    if not any(is_within(wanted, parse_project_store(one, _STORE)) for one in allowed):
         raise PermissionDenied(
             f"{_STORE}: project '{spec.project}' may use {', '.join((LOCAL, *allowed))}. An administrator "
             "of the cluster can give it other stores.",
@@ -123,7 +130,11 @@ def check_place(caller: Caller, state: ClusterState, project: str, url: str, fie
         return
     found, wanted = state.project(project), parse_data_url(url, field)
     allowed = [one for one in (found.stores if found else ()) if one != LOCAL]
-    if not any(is_within(wanted, parse_data_url(one, field)) for one in allowed):
+    # A directory is spelt as in the places of datasets.
+    given = (
+        (parse_data_url if is_on_disk(one) else parse_project_store)(one, field) for one in allowed
+    )
+    if not any(is_within(wanted, one) for one in given):
         has = f"may have datasets in {', '.join(allowed)}" if allowed else "has no stores"
         raise PermissionDenied(
             f"{field}: project '{project}' {has}, so {url} is out of its reach. An administrator of the cluster can "

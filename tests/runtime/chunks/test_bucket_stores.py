@@ -4,9 +4,11 @@ import logging
 import secrets
 import socket
 import threading
+from types import SimpleNamespace
 
 import fsspec
 import pytest
+from fsspec.implementations.memory import MemoryFileSystem
 from msgspec.structs import replace
 
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset
@@ -15,7 +17,7 @@ from distroml.runtime.checkpoint.stores.s3_client import Place
 from distroml.runtime.datasets.stores import connections, s3, s3_signing
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.fsspec_store import FsspecDataStore
-from distroml.runtime.datasets.stores.opening import open_store
+from distroml.runtime.datasets.stores.opening import open_store, place_of
 from distroml.store_urls import StoreSettings, StoreUrl
 from tests.runtime.checkpoint.object_server import (
     ACCESS_KEY,
@@ -24,19 +26,44 @@ from tests.runtime.checkpoint.object_server import (
     SECRET_KEY,
     Fault,
 )
+from tests.runtime.chunks.hub_server import Request, part_of
 from tests.runtime.chunks.world import FILE, Data, fresh_url, is_range, ranges
 
 ODD = "año=2024/a b+c%20~&.txt"
 
 
-@pytest.fixture(params=["s3", "fsspec"])
+class HttpError(Exception):
+    def __init__(self, code, message=""):
+        super().__init__(message)
+        self.code = code
+
+
+class Google(MemoryFileSystem):
+    """With what gcsfs has beyond fsspec."""
+
+    cachable = False
+
+    def url(self, path):
+        return path
+
+    def call(self, method, path, headers):
+        asked = Request(method, path, {"range": headers["Range"]}, b"")
+        status, told, data = part_of(self.cat_file(path), asked)
+        if status >= 400:
+            raise HttpError(status)
+        return {name.lower(): value for name, value in told.items()}, data
+
+
+@pytest.fixture(params=["s3", "gs", "az"])
 def at(request, proxy):
     """Opens places below a fresh prefix."""
     prefix = secrets.token_hex(8)
     if request.param == "s3":
         return lambda path: open_store(f"s3://{BUCKET}/{prefix}/{path}?endpoint={proxy.url}")
-    files = fsspec.filesystem("memory")
-    return lambda path: FsspecDataStore(StoreUrl("gs", BUCKET, f"{prefix}/{path}"), lambda: files)
+    files = Google() if request.param == "gs" else fsspec.filesystem("memory")
+    return lambda path: FsspecDataStore(
+        StoreUrl(request.param, BUCKET, f"{prefix}/{path}"), lambda: files
+    )
 
 
 def sizes(store):
@@ -281,3 +308,98 @@ def test_the_short_way_is_taken_only_where_variables_say_all():
     assert found(place, AWS_SECRET_ACCESS_KEY="") is None
     assert found(replace(place, region="cn-north-1")) is None
     assert found(replace(place, profile="other")) is None
+
+
+def test_a_range_of_google_s_store_needs_no_question_for_the_size(monkeypatch):
+    files, prefix = Google(), secrets.token_hex(8)
+    store = FsspecDataStore(StoreUrl("gs", BUCKET, prefix), lambda: files)
+    monkeypatch.setattr(files, "info", None)
+    for data in (b"0123", b"012345"):
+        store.write("a", data)
+        assert store.read("a", 1, 2) == (b"12", len(data))
+
+
+def test_a_public_bucket_is_read_without_looking_for_credentials(proxy, tmp_path):
+    url = fresh_url(proxy)
+    open_store(url).write("a", b"0123")
+    key = f"{place_of(url).prefix}/a"
+    open_store(url)._do("publish", "put_object_acl", Key=key, ACL="public-read")
+    proxy.forget()
+    settings = StoreSettings(s3_profile="none", s3_credentials_file=str(tmp_path / "none"))
+    store = open_store(f"{url}&anonymous=true", settings)
+    assert sizes(store) == {"a": 4}
+    assert store.read("a", 1, 2).data == b"12"
+    assert [asked.headers.get("authorization") for asked in proxy.seen] == [None, None]
+
+
+def test_a_requester_who_pays_says_so_in_each_request(proxy):
+    store = open_store(f"{fresh_url(proxy)}&requester_pays=true")
+    store.write("a", b"0123")
+    proxy.faults.append(Fault(is_range, answer=(400, "AuthorizationHeaderMalformed")))
+    assert (sizes(store), store.read("a", 1, 2).data) == ({"a": 4}, b"12")
+    assert [asked.headers["x-amz-request-payer"] for asked in proxy.seen] == ["requester"] * 4
+    assert all("x-amz-request-payer" in asked.headers["authorization"] for asked in proxy.seen)
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        ("", "anonymous=true to the URL; if its readers pay, requester_pays=true"),
+        ("&anonymous=true", "access is denied. With anonymous=true everybody"),
+        ("&requester_pays=true", "even if you pay"),
+    ],
+)
+def test_a_denial_by_s3_names_the_options_that_may_help(proxy, option, said):
+    proxy.faults.append(Fault(lambda asked: True, times=99, answer=(403, "AccessDenied")))
+    with pytest.raises(InvalidDataset, match=said):
+        sizes(open_store(fresh_url(proxy) + option))
+    assert len(proxy.seen) == 1
+
+
+def test_without_credentials_nothing_is_sent_unsigned_unasked(proxy, monkeypatch, tmp_path):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.delenv(name)
+    for name in ("RELATIVE_URI", "FULL_URI"):
+        monkeypatch.delenv(f"AWS_CONTAINER_CREDENTIALS_{name}", raising=False)
+    monkeypatch.delenv("AWS_WEB_IDENTITY_TOKEN_FILE", raising=False)
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
+        monkeypatch.setenv(name, str(tmp_path / "none"))
+    with pytest.raises(InvalidDataset, match=r"no usable credentials.*anonymous=true"):
+        # Another region is another client, which has found no keys yet.
+        sizes(open_store(f"{fresh_url(proxy)}&region=without-keys"))
+    assert not proxy.seen
+
+
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        ("gs://bucket?anonymous=true", {"token": "anon"}),
+        ("gs://bucket?requester_pays=my-project", {"requester_pays": "my-project"}),
+        (
+            "az://bucket?anonymous=true&account=open",
+            {"anon": True, "connection_string": "BlobEndpoint=https://open.blob.core.windows.net"},
+        ),
+    ],
+)
+def test_gcsfs_and_adlfs_are_told_how_a_bucket_is_read(monkeypatch, url, options):
+    monkeypatch.setattr(fsspec, "filesystem", lambda _, **given: given)
+    assert connected(place_of(url)).items() >= options.items()
+
+
+@pytest.mark.parametrize(
+    ("query", "method", "error", "said"),
+    [
+        ("", "cloud", ValueError("Bucket is requester pays."), "requester_pays=PROJECT"),
+        ("", "anon", HttpError(401), "No credentials were found"),
+        ("?anonymous=true", "anon", HttpError(401), "Leave that out"),
+        ("?requester_pays=my-project", "cloud", OSError("Forbidden"), "services.use in the"),
+    ],
+)
+def test_a_denial_by_google_names_what_may_help(caplog, query, method, error, said):
+    def refuse(*_, **__):
+        raise error
+
+    files = SimpleNamespace(find=refuse, credentials=SimpleNamespace(method=method))
+    with pytest.raises(InvalidDataset, match=said):
+        sizes(FsspecDataStore(place_of(f"gs://bucket/x{query}"), lambda: files))
+    assert ("is read without" in caplog.text) == ((query, method) == ("", "anon"))

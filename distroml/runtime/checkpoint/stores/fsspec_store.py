@@ -29,7 +29,7 @@ from distroml.runtime.checkpoint.stores.interface import (
     read_stored,
 )
 from distroml.runtime.checkpoint.stores.redaction import redacted
-from distroml.store_urls import StoreUrl
+from distroml.store_urls import ANONYMOUS, REQUESTER_PAYS, StoreUrl
 
 BLOCK_BYTES = 16 * 1024 * 1024
 WRITE_BYTES = 4 * 1024 * 1024
@@ -41,6 +41,7 @@ _IMPLEMENTATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "gs": ("gcs", "gcs", {}),
     "az": ("abfs", "azure", {"anon": False}),
 }
+AZURE_ENDPOINT = "https://{account}.blob.core.windows.net"
 
 
 class FsspecStore:
@@ -218,8 +219,7 @@ def _writing(file: Any) -> Iterator[Any]:
 def connected(url: StoreUrl) -> Any:
     """The file system of a URL; raises ``StoreError`` if its package is missing."""
     protocol, extra, options = _IMPLEMENTATIONS[url.scheme]
-    if "account" in url.options:
-        options = {**options, "account_name": url.options["account"]}
+    options = options | _options_of(url)
     if (azure := logging.getLogger("azure")).level == logging.NOTSET:
         azure.setLevel(logging.WARNING)  # at INFO it logs each request and each answer
     try:
@@ -233,3 +233,19 @@ def connected(url: StoreUrl) -> Any:
             f"{url.scheme}:// needs a package that is not installed on this node: "
             f"pip install 'distroml[{extra}]'."
         ) from None
+
+
+def _options_of(url: StoreUrl) -> dict[str, Any]:
+    """The options of a URL in the words of gcsfs and adlfs."""
+    options: dict[str, Any] = {}
+    if account := url.options.get("account"):
+        options["account_name"] = account
+    if project := url.options.get(REQUESTER_PAYS):
+        options["requester_pays"] = project
+    if ANONYMOUS in url.options and url.scheme == "gs":
+        options["token"] = "anon"
+    elif ANONYMOUS in url.options:
+        # Despite anon, adlfs signs with any key in the environment, unless it is given a connection string.
+        endpoint = AZURE_ENDPOINT.format(account=account)
+        options |= {"anon": True, "connection_string": f"BlobEndpoint={endpoint}"}
+    return options

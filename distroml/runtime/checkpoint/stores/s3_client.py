@@ -33,7 +33,7 @@ from distroml.runtime.checkpoint.stores.retrying import (
 )
 from distroml.runtime.checkpoint.stores.s3_credentials import from_file_only
 from distroml.runtime.checkpoint.stores.s3_errors import Failure, Kind, understand
-from distroml.store_urls import StoreSettings, StoreUrl
+from distroml.store_urls import ANONYMOUS, StoreSettings, StoreUrl
 
 CONNECT_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 20.0
@@ -65,6 +65,8 @@ class Place(Struct, frozen=True):
     path_style: str
     profile: str
     credentials_file: str
+    is_anonymous: bool = False
+    """Requests are not signed, and no credentials are looked for."""
 
     @property
     def told(self) -> str:
@@ -81,12 +83,14 @@ def place_of(
     def usual(names: tuple[str, ...]) -> str:
         return next((environ[name] for name in names if environ.get(name)), "")
 
+    is_anonymous = ANONYMOUS in url.options
     return Place(
         endpoint=url.options.get("endpoint") or settings.s3_endpoint or usual(_ENDPOINT_VARIABLES),
         region=url.options.get("region") or settings.s3_region or usual(_REGION_VARIABLES),
         path_style=url.options.get("path_style", ""),
-        profile=settings.s3_profile,
-        credentials_file=settings.s3_credentials_file,
+        profile="" if is_anonymous else settings.s3_profile,
+        credentials_file="" if is_anonymous else settings.s3_credentials_file,
+        is_anonymous=is_anonymous,
     )
 
 
@@ -236,12 +240,15 @@ def quieten() -> None:
 
 def _session(place: Place) -> tuple[Any, Any]:
     AioConfig, AioSession = library()  # noqa: N806
+    from botocore import UNSIGNED
+
     quieten()
     session = AioSession(profile=place.profile or None)
     style = {"true": "path", "false": "virtual"}.get(place.path_style)
     # AWS wants the bucket in the host's name; other servers rarely have such names
     style = style or ("path" if place.endpoint else "auto")
     return session, AioConfig(
+        signature_version=UNSIGNED if place.is_anonymous else None,
         connect_timeout=CONNECT_TIMEOUT_S,
         read_timeout=READ_TIMEOUT_S,
         max_pool_connections=MAX_CONNECTIONS,

@@ -108,16 +108,16 @@ _BY_CODE: dict[str, tuple[Kind, str]] = {
     "QuotaExceeded": (Kind.AGAIN, "there is no room: make some"),
     "XMinioStorageFull": (Kind.AGAIN, "there is no room: make some"),
 }
-_NO_CREDENTIALS = (
+NO_CREDENTIALS = (
     "this node has no usable credentials: give it some with --s3-credentials-file, --s3-profile, or "
     "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in its environment"
 )
 _BY_CLASS: dict[str, tuple[Kind, str]] = {
-    "NoCredentialsError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
-    "PartialCredentialsError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
-    "CredentialRetrievalError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
-    "TokenRetrievalError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
-    "SSOTokenLoadError": (Kind.CREDENTIALS, _NO_CREDENTIALS),
+    "NoCredentialsError": (Kind.CREDENTIALS, NO_CREDENTIALS),
+    "PartialCredentialsError": (Kind.CREDENTIALS, NO_CREDENTIALS),
+    "CredentialRetrievalError": (Kind.CREDENTIALS, NO_CREDENTIALS),
+    "TokenRetrievalError": (Kind.CREDENTIALS, NO_CREDENTIALS),
+    "SSOTokenLoadError": (Kind.CREDENTIALS, NO_CREDENTIALS),
     "UnauthorizedSSOTokenError": (Kind.CREDENTIALS, RENEW),
     "ProfileNotFound": (
         Kind.CREDENTIALS,

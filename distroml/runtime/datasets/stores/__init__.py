@@ -1,1 +1,1 @@
-"""Where the files of datasets lie: directories and buckets."""
+"""Where the files of datasets lie: directories, buckets and the hub of Hugging Face."""

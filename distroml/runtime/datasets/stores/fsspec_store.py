@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -12,13 +13,17 @@ from typing import Any
 from distroml.errors import DataAway, DistroMLError, InvalidDataset, StoreError
 from distroml.runtime.checkpoint.stores.fsspec_store import connected
 from distroml.runtime.checkpoint.stores.redaction import redacted
-from distroml.runtime.datasets.stores import names
+from distroml.runtime.datasets.stores import access, names, ranges
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.interface import Listed, Range
-from distroml.store_urls import StoreUrl
+from distroml.store_urls import ANONYMOUS, StoreUrl
 
-_REFUSING_STATUSES = (400, 401, 403)
-_REFUSING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")
+_DENYING_STATUSES = (401, 403)
+_DENYING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")
+_NOT_AS_A_RANGE = (400, 416)
+"""Zonal buckets are read by gRPC alone, and no range begins behind the end."""
+
+_log = logging.getLogger(__name__)
 
 
 class FsspecDataStore(BucketStore):
@@ -30,6 +35,7 @@ class FsspecDataStore(BucketStore):
 
     def __init__(self, place: StoreUrl, connect: Callable[[], Any] | None = None) -> None:
         super().__init__(place)
+        self._url = place
         self._connect = connect or partial(connected, place)
         self._lock = threading.Lock()
         self._opened: dict[int, Any] = {}
@@ -37,6 +43,12 @@ class FsspecDataStore(BucketStore):
 
     def read(self, name: str, offset: int, length: int) -> Range:
         key = self._key_to_read(name)
+        if (
+            self._url.scheme == "gs"
+            and length > 0
+            and (found := self._of_google(name, key, offset, length))
+        ):
+            return found
         file = self._object(key)  # fsspec does not pass on what a range's answer says of its size
         if file is None:
             raise names.missing(name, self.url)
@@ -53,6 +65,21 @@ class FsspecDataStore(BucketStore):
     def write(self, name: str, data: bytes) -> None:
         with self._using(f"write {name!r} to") as files:
             files.pipe_file(f"{self._bucket}/{self._key_of(name)}", data)
+
+    def _of_google(self, name: str, key: str, offset: int, length: int) -> Range | None:
+        """A range in one request: gcsfs sends a listing beside each question for a size. None: it has to be asked."""
+        with self._using(f"read {name!r} in") as files:
+            address, wanted = files.url(f"{self._bucket}/{key}"), ranges.wanted(offset, length)
+            try:
+                headers, data = files.call("GET", address, headers={"Range": wanted})
+            except FileNotFoundError:
+                raise names.missing(name, self.url) from None
+            except Exception as error:
+                if isinstance(error, ValueError) or _status_of(error) in _NOT_AS_A_RANGE:
+                    return None
+                raise
+        sizes = ranges.announced(headers, offset, length)
+        return Range(data, sizes[1]) if sizes and sizes[0] == len(data) else None
 
     def _below(self, prefix: str) -> Iterator[Listed]:
         with self._using("list") as files:
@@ -89,9 +116,13 @@ class FsspecDataStore(BucketStore):
         except DistroMLError:
             raise
         except Exception as error:  # each library has errors of its own
-            kind = InvalidDataset if _is_refusal(error) else DataAway
-            said = f"{type(error).__name__}: {redacted(str(error))}"
-            raise kind(f"Cannot {action} {self.url}: {said}") from None
+            said = f"Cannot {action} {self.url}: {type(error).__name__}: {redacted(str(error))}"
+            if _is_denial(error):
+                has_credentials = not _is_unsigned(self._opened.get(os.getpid()))
+                advice = access.advice(self._url, has_credentials=has_credentials)
+                raise InvalidDataset(f"{said.rstrip('.')}. {advice}") from None
+            is_refusal = isinstance(error, ValueError) or _status_of(error) == 400
+            raise (InvalidDataset if is_refusal else DataAway)(said) from None
 
     def _files(self) -> Any:
         if (pid := os.getpid()) not in self._opened:
@@ -99,7 +130,13 @@ class FsspecDataStore(BucketStore):
                 self._lock, self._opened = threading.Lock(), {}
             with self._lock:
                 if pid not in self._opened:
-                    self._opened[pid] = self._connect()
+                    self._opened[pid] = files = self._connect()
+                    if _is_unsigned(files) and ANONYMOUS not in self._url.options:
+                        _log.warning(
+                            "There are no credentials for %s, so it is read without. If it is public, add "
+                            "anonymous=true to its URL.",
+                            self.url,
+                        )
         return self._opened[pid]
 
 
@@ -109,11 +146,21 @@ def _listed(key: str, about: dict[str, Any]) -> Listed:
     return Listed(key, int(about["size"]), str(stamp).strip('"'))
 
 
-def _is_refusal(error: Exception) -> bool:
-    status = getattr(error, "status_code", None) or getattr(error, "code", None)
+def _is_unsigned(files: Any) -> bool:
+    """Where gcsfs finds no credentials, it goes on without."""
+    return getattr(getattr(files, "credentials", None), "method", None) == "anon"
+
+
+def _status_of(error: Exception) -> object:
+    return getattr(error, "status_code", None) or getattr(error, "code", None)
+
+
+def _is_denial(error: Exception) -> bool:
     return (
-        isinstance(error, PermissionError | ValueError)
-        or status in _REFUSING_STATUSES
-        or type(error).__name__ in _REFUSING_CLASSES
+        isinstance(error, PermissionError)
+        or _status_of(error) in _DENYING_STATUSES
+        or type(error).__name__ in _DENYING_CLASSES
+        or getattr(error, "error_code", None) == "PublicAccessNotPermitted"  # Azure's HTTP 409
         or str(error).startswith("Forbidden")  # as gcsfs tells of HTTP 403
+        or "requester pays" in str(error)  # Google's HTTP 400
     )

@@ -7,7 +7,7 @@ import os
 from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.datasets.stores.interface import DataStore
 from distroml.runtime.datasets.stores.local import LocalStore
-from distroml.store_urls import StoreSettings, StoreUrl, parse_data_url
+from distroml.store_urls import HUB, StoreSettings, StoreUrl, parse_data_url
 
 
 def place_of(url: str | os.PathLike[str]) -> StoreUrl:
@@ -21,6 +21,16 @@ def place_of(url: str | os.PathLike[str]) -> StoreUrl:
         raise InvalidDataset(error.detail) from None
 
 
+def at_commit(url: str) -> str:
+    """A place that goes on meaning the same files: a repository is asked for its commit. Raises as a ``DataStore``."""
+    place = place_of(url)
+    if place.scheme != HUB:
+        return url
+    from distroml.runtime.datasets.stores.hub import HubStore
+
+    return HubStore(place).at_commit()
+
+
 def open_store(
     url: str | os.PathLike[str], settings: StoreSettings | None = None, *, node: str = ""
 ) -> DataStore:
@@ -32,6 +42,10 @@ def open_store(
     place = place_of(url)
     if place.scheme == "file":
         return LocalStore(place.place, node)
+    if place.scheme == HUB:
+        from distroml.runtime.datasets.stores.hub import HubStore
+
+        return HubStore(place)
     if place.scheme == "s3":
         try:
             from distroml.runtime.datasets.stores.s3 import S3DataStore

@@ -27,12 +27,18 @@ from distroml.runtime.checkpoint.stores.s3_client import (
     place_of,
     quieten,
 )
-from distroml.runtime.checkpoint.stores.s3_errors import NEEDS, RENEW, Incomplete, Kind
-from distroml.runtime.datasets.stores import names, s3_ranges, s3_signing
+from distroml.runtime.checkpoint.stores.s3_errors import (
+    NEEDS,
+    NO_CREDENTIALS,
+    RENEW,
+    Incomplete,
+    Kind,
+)
+from distroml.runtime.datasets.stores import access, names, ranges, s3_ranges, s3_signing
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.runtime.datasets.stores.s3_signing import Keys, Signing
-from distroml.store_urls import StoreSettings, StoreUrl
+from distroml.store_urls import REQUESTER_PAYS, StoreSettings, StoreUrl
 
 FIRST_SILENCE_S = 2.0
 """Silence of the server after which a first attempt is over. It doubles with each that ends so."""
@@ -54,6 +60,8 @@ class S3DataStore(BucketStore):
         quieten()
         self._place = place_of(url, settings)
         self._name = f"s3://{url.place}/{url.prefix}".rstrip("/")
+        self._url = url
+        self._payer = {"RequestPayer": "requester"} if REQUESTER_PAYS in url.options else {}
         self._requests = Requests(self._name, self._place, urgent_loop_thread)
         self._trusts_environment, self._has_read = True, False
         self._known: tuple[Signing | None, float] = (None, 0.0)
@@ -115,7 +123,7 @@ class S3DataStore(BucketStore):
         began_s, silence_s = time.monotonic(), FIRST_SILENCE_S
         for attempt in itertools.count(1):
             tried_s = time.monotonic()
-            found = s3_ranges.get(url, signing, offset, length, silence_s)
+            found = s3_ranges.get(url, signing, offset, length, silence_s, pays=bool(self._payer))
             if isinstance(found, Range):
                 return found
             if found.kind is not Kind.AGAIN:
@@ -132,10 +140,10 @@ class S3DataStore(BucketStore):
         return None
 
     async def _by_client(self, key: str, offset: int, length: int, client: Any) -> Range:
-        wanted = f"bytes={offset}-{offset + length - 1}"
-        answer = await client.get_object(Bucket=self._bucket, Key=key, Range=wanted)
+        wanted = ranges.wanted(offset, length)
+        answer = await client.get_object(Bucket=self._bucket, Key=key, Range=wanted, **self._payer)
         async with answer["Body"] as body:
-            sizes = s3_ranges.announced(answer["ResponseMetadata"]["HTTPHeaders"], offset, length)
+            sizes = ranges.announced(answer["ResponseMetadata"]["HTTPHeaders"], offset, length)
             if sizes is None:
                 raise StoreError(f"{self._name} at {self._place.told} does not serve ranges.")
             data = await body.read()
@@ -153,17 +161,25 @@ class S3DataStore(BucketStore):
         )
         if signing is None or not self._trusts_environment:
             self._trusts_environment = False
-            signing = self._send(_signing_of)
+            signing = self._send(self._signing_of)
         if signing is not None and not s3_ranges.is_direct(signing.endpoint):
             signing = None
         self._known = signing, time.monotonic() + SIGNING_S
         return signing
 
+    async def _signing_of(self, client: Any) -> Signing | None:
+        endpoint, region = client.meta.endpoint_url, client.meta.region_name
+        if self._place.is_anonymous:
+            return Signing(endpoint, region, None)
+        if (keys := await keys_of(client)) is None:
+            return None
+        return Signing(endpoint, region, Keys(keys.access_key, keys.secret_key, keys.token))
+
     # --- the client ---
 
     def _do(self, action: str, operation: str, size_bytes: int = 0, **request: Any) -> Any:
         def call(client: Any) -> Any:
-            return getattr(client, operation)(Bucket=self._bucket, **request)
+            return getattr(client, operation)(Bucket=self._bucket, **self._payer, **request)
 
         try:
             return self._send(call, size_bytes)
@@ -187,7 +203,12 @@ class S3DataStore(BucketStore):
         failure = refused.failure
         tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
         why = failure.detail.replace(NEEDS, _NEEDS)
-        said = f"Cannot {action} {self._name} at {self._place.told}: {why}.{tried}"
+        where = f"Cannot {action} {self._name} at {self._place.told}"
+        if failure.kind is Kind.CREDENTIALS and self._place.is_anonymous:
+            return InvalidDataset(f"{where}: access is denied. {access.advice(self._url)}")
+        said = f"{where}: {why}.{tried}"
+        if _NEEDS in why or why == NO_CREDENTIALS:
+            said += f" {access.advice(self._url, has_credentials=_NEEDS in why)}"
         # Credentials that have worked are being renewed, or whoever gives them out is away.
         is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
         may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
@@ -197,10 +218,3 @@ class S3DataStore(BucketStore):
 def _objects(page: dict[str, Any]) -> Iterator[Listed]:
     for one in page.get("Contents", ()):
         yield Listed(one["Key"], one["Size"], one.get("ETag", "").strip('"'))
-
-
-async def _signing_of(client: Any) -> Signing | None:
-    if (keys := await keys_of(client)) is None:
-        return None
-    keys = Keys(keys.access_key, keys.secret_key, keys.token)
-    return Signing(client.meta.endpoint_url, client.meta.region_name, keys)

@@ -7,11 +7,9 @@ understood here; for any other answer the caller asks the client, which follows 
 
 from __future__ import annotations
 
-import re
 import ssl
 import time
-from collections.abc import Mapping
-from http.client import HTTPException, HTTPMessage, HTTPResponse
+from http.client import HTTPException, HTTPResponse
 
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
@@ -21,12 +19,12 @@ from distroml.runtime.checkpoint.stores.retrying import asked_wait_s, attempt_ti
 from distroml.runtime.checkpoint.stores.s3_errors import Failure, Kind
 from distroml.runtime.datasets.stores.connections import getting
 from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.ranges import announced, wanted
 from distroml.runtime.datasets.stores.s3_signing import Signing
 
 PIECE_BYTES = 96 * 1024
 """Below the size at which ``malloc`` maps fresh memory for each."""
 
-_CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+)")
 _NOT_UNDERSTOOD = Failure(Kind.REFUSED, "the client has to ask")
 
 
@@ -35,14 +33,20 @@ def is_direct(url: str) -> bool:
     return url.partition(":")[0] not in get_environ_proxies(url)
 
 
-def get(url: str, signing: Signing, offset: int, length: int, silence_s: float) -> Range | Failure:
+def get(
+    url: str, signing: Signing, offset: int, length: int, silence_s: float, *, pays: bool
+) -> Range | Failure:
     """One attempt. A failure of another kind than ``AGAIN`` says nothing of its cause.
 
     Args:
         silence_s: of the server, after which the attempt is over.
+        pays: the requester accepts the charges.
     """
-    request = AWSRequest("GET", url, headers={"Range": f"bytes={offset}-{offset + length - 1}"})
-    S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
+    request = AWSRequest("GET", url, headers={"Range": wanted(offset, length)})
+    if pays:
+        request.headers["x-amz-request-payer"] = "requester"
+    if signing.keys is not None:
+        S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
     ends_s = time.monotonic() + attempt_timeout_s(length)
     try:
         with getting(url, dict(request.headers.items()), silence_s) as response:
@@ -55,19 +59,6 @@ def get(url: str, signing: Signing, offset: int, length: int, silence_s: float) 
         return Failure(Kind.AGAIN, "nobody answers there")
     except (HTTPException, OSError):
         return Failure(Kind.AGAIN, "the connection failed")
-
-
-def announced(
-    headers: Mapping[str, str] | HTTPMessage, offset: int, length: int
-) -> tuple[int, int] | None:
-    """The sizes of an answer's body and of the whole file; None if it is not the range that was asked for."""
-    if told := _CONTENT_RANGE.fullmatch(headers.get("content-range", "")):
-        first, last, file_bytes = map(int, told.groups())
-        is_right = (first, last + 1) == (offset, min(file_bytes, offset + length))
-        return (last + 1 - first, file_bytes) if is_right else None
-    size = headers.get("content-length", "")
-    is_whole = offset == 0 and size.isdecimal() and int(size) <= length
-    return (int(size), int(size)) if is_whole else None
 
 
 def _taken(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:

@@ -30,7 +30,8 @@ class Signing(NamedTuple):
 
     endpoint: str
     region: str
-    keys: Keys
+    keys: Keys | None
+    """None: the request is not signed."""
 
 
 def of_environment(place: Place, environ: Mapping[str, str], *, has_config: bool) -> Signing | None:
@@ -40,7 +41,12 @@ def of_environment(place: Place, environ: Mapping[str, str], *, has_config: bool
         has_config: there is a file with AWS settings, which may name another endpoint.
     """
     access, secret = environ.get("AWS_ACCESS_KEY_ID"), environ.get("AWS_SECRET_ACCESS_KEY")
-    if not (access and secret) or place.profile or place.credentials_file:
+    token = environ.get("AWS_SECURITY_TOKEN") or environ.get("AWS_SESSION_TOKEN")
+    if place.is_anonymous:
+        keys = None
+    elif access and secret and not (place.profile or place.credentials_file):
+        keys = Keys(access, secret, token or None)
+    else:
         return None
     endpoint, region = place.endpoint, place.region or DEFAULT_REGION
     if not endpoint:
@@ -48,8 +54,7 @@ def of_environment(place: Place, environ: Mapping[str, str], *, has_config: bool
         if is_special or not _USUAL_REGION.fullmatch(region):
             return None
         endpoint = f"https://s3.{region}.amazonaws.com"
-    token = environ.get("AWS_SECURITY_TOKEN") or environ.get("AWS_SESSION_TOKEN")
-    return Signing(endpoint, region, Keys(access, secret, token or None))
+    return Signing(endpoint, region, keys)
 
 
 def url_of(endpoint: str, place: Place, bucket: str, key: str) -> str:
