@@ -53,6 +53,23 @@ def data_files(names: Sequence[str], read: Callable[[str], bytes], parsing: Pars
     return chosen
 
 
+def splits_of(
+    names: Sequence[str], listed: Sequence[str], read: Callable[[str], bytes]
+) -> dict[str, list[str]]:
+    """Those of ``names`` in each split of the saved ``DatasetDict``s among all files that are ``listed``."""
+    split_of = {
+        posixpath.join(posixpath.dirname(name), split): split
+        for name in listed
+        if posixpath.basename(name) == _SPLITS
+        for split in side_file(read, name, _Splits).splits
+    }
+    found: dict[str, list[str]] = {}
+    for name in names:
+        if split := split_of.get(posixpath.dirname(name)):
+            found.setdefault(split, []).append(name)
+    return found
+
+
 def _listed(name: str, read: Callable[[str], bytes]) -> list[str] | None:
     state = side_file(read, name, _State)
     if state.indices:

@@ -24,7 +24,7 @@ def word_of(name: str) -> str:
 
 
 def refuse_mixed_splits(names: Iterable[str], parsing: Parsing) -> int:
-    """Refuse files whose paths name different splits, unless ``include`` asks for each. Returns how many there are."""
+    """Refuse files whose paths name different splits, unless ``split`` or ``include`` asks for them. Returns how many there are."""
     patterns: dict[str, str] = {}
     for name in names:
         # The last word decides: train_test_data/val/0.tar is for validation.
@@ -42,13 +42,16 @@ def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
         return
     splits = sorted(patterns, key=lambda split: (not split.startswith("train"), split))
     pattern = patterns[splits[0]]
-    by_url = f"add /{pattern.rstrip('/')} to the URL, or " if pattern.endswith("/") else ""
+    by_url = f", or add /{pattern.rstrip('/')} to the URL" if pattern.endswith("/") else ""
     raise InvalidDataset(
         f"These files are of several splits ({', '.join(splits)}), which are not mixed unasked. Register each as a "
-        f"dataset of its own: {by_url}give --include '{pattern}'. To have them together, give an --include for each."
+        f"dataset of its own: give --split {splits[0]} or --include '{pattern}'{by_url}. To have them together, give an "
+        "--include for each."
     )
 
 
 def all_named(splits: Collection[str], parsing: Parsing) -> bool:
+    if parsing.split is not None:  # a card may put train.csv and dev.csv into one split
+        return True
     asked = " ".join(parsing.include).lower()
     return all(split.lower() in asked for split in splits)

@@ -28,6 +28,8 @@ def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[st
     Raises:
         InvalidDataset: they are ``SPLIT-N-of-M`` of several splits, and ``include`` does not ask for each.
     """
+    if parsing.split is not None:
+        return []
     by_folder: defaultdict[str, set[str]] = defaultdict(set)
     for folder, name in map(posixpath.split, names):
         if found := _OF_HUB.match(name):
@@ -45,7 +47,7 @@ def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[st
             splits.refuse_several(patterns, parsing)
         warnings.append(
             f"Read as one dataset, though they may be different splits: {first_of(list(patterns.values()), _MOST_NAMED)}. "
-            "Choose with --include."
+            "Choose with --split or --include."
         )
     return warnings[:1] or ([] if parsing.include else _beside_a_split(names, format))
 
@@ -61,7 +63,7 @@ def _beside_a_split(names: Sequence[str], format: str) -> list[str]:
         return []
     return [
         f"{firsts[True]} is named as a split, and {firsts[False]} is read with it. If that is of another split, choose "
-        "with --include."
+        "with --split or --include."
     ]
 
 

@@ -16,7 +16,7 @@ from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import name_problem
-from distroml.runtime.datasets.indexing import cards, choosing, comparing, naming
+from distroml.runtime.datasets.indexing import cards, choosing, comparing, naming, split_files
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.streams import once_back, read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
@@ -64,22 +64,31 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
         raise InvalidDataset(
             f"--include and --exclude leave none of the files in {store.url}, which are {some(listed)}."
         )
+    by_name = {file.name: file for file in listed}
+    card = _card(store, by_name, parsing)
+    of_split = None
+    if parsing.split is not None or parsing.subset is not None:
+        names = [file.name for file in matching]
+        of_split = split_files.choose(
+            names, list(by_name), card, lambda name: _whole(store, name, by_name), parsing
+        )
+        matching = [by_name[name] for name in of_split.names]
     choice = choosing.choose(matching, parsing, lambda file: read_range(store, file, 0, HEAD_BYTES))
     format = format_named(choice.format)
     _check_options(format, parsing)
-    by_name = {file.name: file for file in listed}
     manifests = choosing.manifests(listed, format.name)
+    if of_split:
+        manifests = split_files.own_manifests(manifests, choice.names)
     selection = format.select(
         sorted({*choice.names, *manifests}), lambda name: _whole(store, name, by_name), parsing
     )
     files = [_checked(store, name, by_name) for name in sorted(set(selection.names))]
     used = {*selection.names, *manifests}
     names = [file.name for file in files]
-    card = by_name.get(cards.CARD)
-    has_card = card is not None and card.size_bytes <= cards.MAX_CARD_BYTES
     of_folders, about_folders = partitions.settings_of(names, format.name, parsing)
     warnings = [
-        *(cards.check(_whole(store, cards.CARD, by_name), names, parsing) if has_card else ()),
+        *(of_split.warnings if of_split else ()),
+        *(cards.check(card, names, parsing) if parsing.split is None else ()),
         *naming.check_splits(names, format.name, parsing),
         *naming.check_complete(names, list(by_name), format.name, parsing),
         *choice.warnings,
@@ -112,6 +121,14 @@ def _listed(store: DataStore) -> list[Listed]:
             f"There are no files in {store.url}. Names that begin with a dot do not count."
         )
     return files
+
+
+def _card(store: DataStore, by_name: dict[str, Listed], parsing: Parsing) -> bytes:
+    """Empty if there is none. A very large one is read only where it decides which files are meant."""
+    card, decides = by_name.get(cards.CARD), (parsing.split, parsing.subset) != (None, None)
+    if card is None or (card.size_bytes > cards.MAX_CARD_BYTES and not decides):
+        return b""
+    return _whole(store, cards.CARD, by_name)
 
 
 def _check_options(format: Format, parsing: Parsing) -> None:
