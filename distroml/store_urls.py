@@ -22,7 +22,6 @@ from collections.abc import Callable, Mapping
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
 
@@ -184,11 +183,6 @@ def is_read_only(url: StoreUrl) -> bool:
     return url.scheme == HUB or ANONYMOUS in url.options
 
 
-def without_revision(place: str) -> str:
-    """The place of a dataset, equal for all commits of a repository."""
-    return data_url(replace(parse_data_url(place, "url"), revision=""))
-
-
 def is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
     """Options count too: another endpoint is another server, and would be sent the node's credentials.
 
@@ -274,6 +268,8 @@ def _repository(kind: str, path: str, field: str) -> StoreUrl:
     prefix = unquote(found["path"] or "").strip("/")
     if (revision or prefix) and place.count("/") < 2:
         raise _no_repository(field)
+    if revision == "refs":
+        raise InvalidSpec(f"{field}: write the slashes of this revision as %2F.", field=field)
     if not all(_is_prefix(one) for one in (revision, prefix) if one):
         raise InvalidSpec(
             f"{field}: a revision and a path must each be at most {MAX_PREFIX_CHARACTERS} characters "

@@ -16,7 +16,6 @@ from distroml.store_urls import (
     parse_data_url,
     parse_project_store,
     parse_store,
-    without_revision,
 )
 
 
@@ -151,10 +150,6 @@ def test_a_source_of_datasets_has_one_spelling_and_takes_no_checkpoints(
         parse_store(text, "store")
 
 
-def test_all_commits_of_a_repository_are_one_place() -> None:
-    assert without_revision("hf://datasets/a/b@c/d") == "hf://datasets/a/b/d"
-
-
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -164,6 +159,7 @@ def test_all_commits_of_a_repository_are_one_place() -> None:
         ("hf://datasets/a/../b", "hf://datasets/OWNER/NAME"),
         ("https://huggingface.co/datasets/a/b", "write hf://datasets/OWNER/NAME"),
         ("hf://datasets/a/b/%2E%2E/c", "without empty parts"),
+        ("hf://datasets/a/b@refs/heads/c", "as %2F"),
         ("hf://datasets/a/b@..", "without empty parts"),
         ("hf://datasets/a/b?token=hunter2", "HF_TOKEN in their environment"),
         ("hf://hunter2@datasets/a/b", "HF_TOKEN in their environment"),

@@ -7,7 +7,7 @@ import json
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
@@ -54,7 +54,8 @@ class Server:
                 ).items():
                     self.send_header(key, value)
                 self.end_headers()
-                self.wfile.write(b"" if self.command == "HEAD" else reply.body)
+                with suppress(ConnectionError):  # a client may give up on an answer
+                    self.wfile.write(b"" if self.command == "HEAD" else reply.body)
 
             do_HEAD = do_POST = do_GET  # noqa: N815
 

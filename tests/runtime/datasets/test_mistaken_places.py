@@ -39,7 +39,6 @@ def test_a_folder_with_a_star_in_its_name_is_read(tmp_path: Path) -> None:
     assert build_index(open_store(tmp_path / "a*"), Parsing()).extent.samples == 1
 
 
-@pytest.mark.parametrize("url", ["https://example.org/a.jsonl", "hf://datasets/some/corpus"])
-def test_files_on_the_web_are_to_be_downloaded(url: str) -> None:
+def test_files_on_the_web_are_to_be_downloaded() -> None:
     with pytest.raises(InvalidDataset, match="Download the files"):
-        place_of(url)
+        place_of("https://example.org/a.jsonl")

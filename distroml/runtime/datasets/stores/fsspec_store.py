@@ -16,7 +16,7 @@ from distroml.runtime.checkpoint.stores.redaction import redacted
 from distroml.runtime.datasets.stores import access, names, ranges
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.interface import Listed, Range
-from distroml.store_urls import ANONYMOUS, StoreUrl
+from distroml.store_urls import StoreUrl
 
 _DENYING_STATUSES = (401, 403)
 _DENYING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")
@@ -117,7 +117,9 @@ class FsspecDataStore(BucketStore):
             raise
         except Exception as error:  # each library has errors of its own
             said = f"Cannot {action} {self.url}: {type(error).__name__}: {redacted(str(error))}"
-            if _is_denial(error):
+            if _wants_payment(error):  # gcsfs advises an argument of its own
+                said = f"Cannot {action} {self.url}: its readers pay"
+            if _wants_payment(error) or _is_denial(error):
                 has_credentials = not _is_unsigned(self._opened.get(os.getpid()))
                 advice = access.advice(self._url, has_credentials=has_credentials)
                 raise InvalidDataset(f"{said.rstrip('.')}. {advice}") from None
@@ -131,7 +133,7 @@ class FsspecDataStore(BucketStore):
             with self._lock:
                 if pid not in self._opened:
                     self._opened[pid] = files = self._connect()
-                    if _is_unsigned(files) and ANONYMOUS not in self._url.options:
+                    if _is_unsigned(files) and not self._url.options:
                         _log.warning(
                             "There are no credentials for %s, so it is read without. If it is public, add "
                             "anonymous=true to its URL.",
@@ -155,6 +157,10 @@ def _status_of(error: Exception) -> object:
     return getattr(error, "status_code", None) or getattr(error, "code", None)
 
 
+def _wants_payment(error: Exception) -> bool:
+    return "requester pays" in str(error)
+
+
 def _is_denial(error: Exception) -> bool:
     return (
         isinstance(error, PermissionError)
@@ -162,5 +168,4 @@ def _is_denial(error: Exception) -> bool:
         or type(error).__name__ in _DENYING_CLASSES
         or getattr(error, "error_code", None) == "PublicAccessNotPermitted"  # Azure's HTTP 409
         or str(error).startswith("Forbidden")  # as gcsfs tells of HTTP 403
-        or "requester pays" in str(error)  # Google's HTTP 400
     )
