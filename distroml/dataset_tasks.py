@@ -19,6 +19,7 @@ from distroml import levels, trees
 from distroml.datasets import DatasetVersion, Parsing
 from distroml.errors import InvalidSpec
 from distroml.spec import MAX_COMMAND_CHARACTERS, JobSpec, Resources
+from distroml.store_urls import is_for_datasets_only, is_read_only, parse_data_url
 
 if TYPE_CHECKING:
     from distroml.model import Job
@@ -164,6 +165,16 @@ def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | Non
         InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
     """
     _check(how)
+    if to is None and is_for_datasets_only(source.url):
+        raise InvalidSpec(
+            f"Nothing is written below {source.url}. Give --to a directory that all nodes share, or a bucket of yours.",
+            field="to",
+        )
+    if to is not None and is_read_only(parse_data_url(to, "to")):
+        raise InvalidSpec(
+            f"to: {to} can only be read. Name a directory that all nodes share, or a bucket of yours.",
+            field="to",
+        )
     return Order(
         kind="prepare",
         project=source.project,

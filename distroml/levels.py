@@ -21,6 +21,7 @@ from msgspec.structs import FieldInfo, asdict, astuple, replace
 
 from distroml.errors import NotBuilt
 from distroml.spec_datasets import is_free_text
+from distroml.store_urls import is_for_datasets_only
 
 if TYPE_CHECKING:
     from distroml.commands import AnyCommand
@@ -275,6 +276,9 @@ OTHER_VALUES: Final[dict[str, int]] = {
 }
 """The level of the values that ``VALUES`` does not list, such as the names of registered datasets."""
 
+DATA_SOURCES: Final = 10
+"""The level of ``hf://``, and of public and requester-pays buckets. Older nodes cannot parse their URLs."""
+
 
 class _Need(NamedTuple):
     """Something that a specification sets, and the level that brought it."""
@@ -356,6 +360,8 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
     if unmet is None and (order := getattr(command, "order", None)):
         needs = _needs_in(order.parsing, "parsing.")
         unmet = next((need for need in needs if need.level > level), None)
+    if unmet is None and level < DATA_SOURCES:
+        unmet = _new_source(command)
     if unmet is None:
         return None
     what = f"This value of {unmet.field}" if unmet.is_value else unmet.field
@@ -364,6 +370,16 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
         "with 'distroml upgrade finish', or leave the field out.",
         field=unmet.field,
     )
+
+
+def _new_source(command: AnyCommand) -> _Need | None:
+    order = getattr(command, "order", None)
+    if order and is_for_datasets_only(order.url):
+        return _Need("to" if order.kind == "prepare" else "url", DATA_SOURCES, is_value=True)
+    project = getattr(command, "patch", None) or getattr(command, "project", None)
+    if any(map(is_for_datasets_only, getattr(project, "stores", None) or ())):
+        return _Need("stores", DATA_SOURCES, is_value=True)
+    return None
 
 
 def _first_unmet(level: int, spec: JobSpec) -> _Need | None:

@@ -156,6 +156,8 @@ def _whole(url: str, names: list[str], *, is_alone: bool) -> list[str]:
     place = parse_data_url(url, "url")
     root = f"{place.place}/{place.prefix}".rstrip("/")
     is_the_file = is_alone and not (place.scheme == "file" and os.path.isdir(root))
+    if place.revision:
+        root = f"{place.place}@{place.revision}/{place.prefix}".rstrip("/")
     root = root if place.scheme == "file" else f"{place.scheme}://{root}"
     return [
         root if is_the_file and root.endswith(f"/{name}") else f"{root}/{name}" for name in names

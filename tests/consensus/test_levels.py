@@ -194,9 +194,9 @@ def test_what_is_left_out_of_an_array_would_move_what_follows() -> None:
 
 
 def _struct(name: str) -> Any:
-    from distroml import datasets, model, spec
+    from distroml import dataset_tasks, datasets, model, spec
 
-    places = (c, model, spec, datasets, msgspec, ClusterState)
+    places = (c, model, spec, datasets, dataset_tasks, msgspec, ClusterState)
     return (
         ClusterState
         if name == "ClusterState"

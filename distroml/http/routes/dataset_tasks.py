@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from typing import Annotated, Final
 
@@ -17,6 +18,8 @@ from distroml.dataset_tasks import Order, Preparation, preparing, spec_of, verif
 from distroml.datasets import Parsing, name_problem
 from distroml.errors import (
     CodeMissing,
+    DataAway,
+    InvalidDataset,
     InvalidSpec,
     InvalidTree,
     NotBuilt,
@@ -37,8 +40,9 @@ from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.datasets import TaskView, task_view
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import NodeStatus
+from distroml.runtime.datasets.stores.opening import at_commit
 from distroml.spec import MAX_WORKERS
-from distroml.store_urls import data_url, parse_data_url
+from distroml.store_urls import HUB, data_url, parse_data_url
 
 _Name = Annotated[
     str, Meta(max_length=255, description="of the dataset; the cluster numbers its versions")
@@ -47,7 +51,7 @@ _Place = Annotated[
     str,
     Meta(
         max_length=2048,
-        description="a directory or file that all nodes see, or file://, s3://, gs:// or az://; never credentials",
+        description="a directory or file that all nodes see, or file://, s3://, gs://, az:// or hf://; never credentials",
     ),
 ]
 _Workers = Annotated[
@@ -151,7 +155,7 @@ def _checked_name(name: str, where: str) -> str:
     return name
 
 
-async def _answered_before(call: Call, wish: Verification | PrepareRequest) -> web.Response | None:
+async def _answered_before(call: Call, wish: object) -> web.Response | None:
     """Catch up with the log, and answer a retry: its source may be gone by now, or its name may mean another."""
     # The first attempt, and the newest version of a name, may have been committed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
@@ -162,6 +166,11 @@ async def _answered_before(call: Call, wish: Verification | PrepareRequest) -> w
 async def _started(
     call: Call, order: Order, wish: Registration | Verification | PrepareRequest
 ) -> web.Response:
+    if order.kind == "index" and order.url.startswith(f"{HUB}://"):
+        # All ranks, and whoever reads the version, need one commit. A retry must not depend on the hub.
+        if (answer := await _answered_before(call, wish)) is not None:
+            return answer
+        order = replace(order, url=await asyncio.to_thread(at_commit, order.url))
     state = call.services.state()
     alive = (one for one in state.nodes.values() if one.status is NodeStatus.ALIVE)
     hosts = sum(one.slots > 0 and not one.drained for one in alive)
@@ -207,7 +216,7 @@ ROUTES = (
         body=Registration,
         write=True,
         answers=_STARTED,
-        errors=_ERRORS,
+        errors=(*_ERRORS, InvalidDataset, DataAway),
     ),
     Route(
         method="POST",

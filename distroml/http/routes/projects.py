@@ -21,7 +21,7 @@ from distroml.http.views.projects import ProjectList, ProjectView, project_view
 from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import Job
 from distroml.projects import DEFAULT_PROJECT, NewProject, Project, ProjectPatch, patched
-from distroml.store_urls import parse_store
+from distroml.store_urls import parse_project_store
 
 
 async def list_projects(call: Call, query: Read) -> web.StreamResponse:
@@ -71,7 +71,7 @@ def _named(call: Call) -> str:
 
 def _check_stores(patch: ProjectPatch) -> None:
     for number, url in enumerate(patch.stores or ()):
-        parse_store(url, f"stores[{number}]")
+        parse_project_store(url, f"stores[{number}]")
 
 
 async def _project_response(call: Call, name: str, outcome: Outcome | None = None) -> web.Response:

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlsplit
 from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, PermissionDenied
 from distroml.runtime.notifications.destinations import checked_url
-from distroml.store_urls import parse_store
+from distroml.store_urls import parse_project_store
 from distroml.tracking import Target, Tensorboard
 
 _ANYWHERE: Final = ("*", "0.0.0.0/0", "::/0")
@@ -49,7 +49,7 @@ def _check_server(state: ClusterState, url: str, field: str) -> None:
 
 def _check_directory(state: ClusterState, name: str, directory: str, field: str) -> None:
     project = state.project(name)
-    stores = [parse_store(one, field) for one in project.stores] if project else []
+    stores = [parse_project_store(one, field) for one in project.stores] if project else []
     roots = [store.place for store in stores if store.scheme == "file"]
     if not any(map(PurePosixPath(directory).is_relative_to, roots)):
         raise PermissionDenied(

@@ -140,6 +140,10 @@ def manifests(files: Iterable[Listed], format: str) -> list[str]:
     return [file.name for file in files if file.name.endswith(ends) or file.name in names]
 
 
+def may_hold_samples(name: str) -> bool:
+    return not (_BESIDE_DATA.search(name) or _is_document(name))
+
+
 def twins(files: Sequence[Listed]) -> list[Listed]:
     """The compressed files beside which lies another of the same name, packed otherwise or not at all."""
     first: dict[str, Listed] = {}
