@@ -7,6 +7,7 @@ the others. When the job has completed, the leader makes the outcome of those fi
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from distroml.model import Job
 
 Kind = Literal["index", "verify", "prepare"]
+TooLong = Literal["refuse", "drop", "truncate", "split"]
 
 PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
 """``-P``: no file of the user's code takes the place of a library."""
@@ -42,6 +44,18 @@ READ: Final = "read"
 DROPPED: Final = "dropped"
 LEFT_OVER: Final = "left_over"
 """In a tally: samples of the source, those of which nothing was made, and tokens that filled no sample."""
+DOCUMENTS: Final = "documents"
+TOKENS: Final = "tokens"
+LEARNED: Final = "learned"
+PADDING: Final = "padding"
+"""In a tally of documents that keep their borders: those that were packed, and three counts of tokens."""
+EMPTY: Final = "empty"
+TOO_LONG: Final = "too_long"
+CUT_OFF: Final = "cut_off"
+CUT_EMPTY: Final = "cut_empty"
+REWRITTEN: Final = "rewritten"
+"""There too: documents with nothing to learn, and longer than the context; tokens that truncating took, and documents
+that it left nothing to learn; chats that became several documents."""
 MAX_DEFAULT_WORKERS = 64
 MAX_RESTARTS = 10
 """In a row, without a lot being finished."""
@@ -76,11 +90,19 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     )
     context: (
         Annotated[
-            int, Meta(ge=1, le=2**24, description="tokens that a sample predicts; null: 1024")
+            int,
+            Meta(
+                ge=1,
+                le=2**24,
+                description="tokens that a sample predicts, or has with chat or isolate; null: 1024",
+            ),
         ]
         | None
     ) = None
-    field: Annotated[_Text, Meta(description="that has the text; null: text")] | None = None
+    field: (
+        Annotated[_Text, Meta(description="that has the text or the messages; null: the usual one")]
+        | None
+    ) = None
     eos: (
         Annotated[_Text, Meta(description="token that ends a document; null: the tokenizer's own")]
         | None
@@ -89,6 +111,36 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
         int,
         Meta(ge=256, le=2**32, description="how much of the source a worker takes at a time"),
     ] = 32 * 2**20
+    chat: (
+        Annotated[
+            _Text,
+            Meta(
+                description="samples are chats; path in the code of a tokenizer_config.json with a chat_template"
+            ),
+        ]
+        | None
+    ) = None
+    chat_date: (
+        Annotated[datetime.date, Meta(description="what the chat template takes for today")] | None
+    ) = None
+    split_turns: Annotated[
+        bool,
+        Meta(description="a chat becomes several documents where the template rewrites its turns"),
+    ] = False
+    isolate: Annotated[
+        bool, Meta(description="texts are packed as chats are: whole, and with their borders")
+    ] = False
+    too_long: (
+        Annotated[
+            TooLong,
+            Meta(description="for what exceeds the context; null: refuse a chat, split a text"),
+        ]
+        | None
+    ) = None
+
+    @property
+    def keeps_borders(self) -> bool:
+        return self.isolate or self.chat is not None
 
 
 class Order(Struct, frozen=True, gc=False, kw_only=True):
@@ -188,7 +240,8 @@ def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | Non
 
 def key_of(source: DatasetVersion, how: Preparation) -> str:
     """Equal for preparations that write the same bytes."""
-    return blake3(msgspec.json.encode([source.digest, how])).hexdigest()[:KEY_CHARACTERS]
+    known = [source.digest, levels.sparing_preparation(how)]
+    return blake3(msgspec.json.encode(known)).hexdigest()[:KEY_CHARACTERS]
 
 
 def _below(source: DatasetVersion, path: str) -> str:
@@ -200,13 +253,12 @@ def _below(source: DatasetVersion, path: str) -> str:
 
 def _check(how: Preparation) -> None:
     if how.tokenizer is None:
-        for name in ("context", "field", "eos"):
-            if getattr(how, name) is not None:
-                raise InvalidSpec(f"{name} has no effect without a tokenizer.", field=name)
+        _refuse_set(how, ("context", "field", "eos", "chat", "isolate"), "without a tokenizer")
     elif problem := trees.path_problem(how.tokenizer):
         raise InvalidSpec(f"tokenizer is a path in the code, and {problem}.", field="tokenizer")
     elif how.code is None:
         raise InvalidSpec("tokenizer is a file in the code, and there is no code.", field="code")
+    _check_packing(how)
     if how.transform is not None:
         module, _, function = how.transform.partition(":")
         if not all(part.isidentifier() for part in (*module.split("."), *function.split("."))):
@@ -214,6 +266,33 @@ def _check(how: Preparation) -> None:
                 f"transform must be module:function, such as cleaning:keep_long; it is {how.transform!r}.",
                 field="transform",
             )
+
+
+def _check_packing(how: Preparation) -> None:
+    if how.chat is None:
+        _refuse_set(how, ("chat_date", "split_turns"), "without chat")
+    elif problem := trees.path_problem(how.chat):
+        raise InvalidSpec(f"chat is a path in the code, and {problem}.", field="chat")
+    elif how.too_long == "split":
+        raise InvalidSpec(
+            "A chat is not split by length: answers would lose their questions. too_long can be refuse, drop or truncate.",
+            field="too_long",
+        )
+    else:
+        _refuse_set(how, ("eos",), "with chat, where the template ends each turn")
+    if not how.keeps_borders:
+        _refuse_set(how, ("too_long",), "without chat or isolate")
+    elif how.context == 1:
+        raise InvalidSpec(
+            "context must be at least 2: the first token of a document is not predicted.",
+            field="context",
+        )
+
+
+def _refuse_set(how: Preparation, names: Iterable[str], when: str) -> None:
+    for name in names:
+        if getattr(how, name):
+            raise InvalidSpec(f"{name} has no effect {when}.", field=name)
 
 
 def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
@@ -226,6 +305,8 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
         InvalidSpec: the order is too long.
     """
     # Workers of an older version refuse options that they do not know, even unset ones.
+    if order.preparation is not None:
+        order = replace(order, preparation=levels.sparing_preparation(order.preparation))
     text = msgspec.json.encode(
         replace(order, parsing=levels.sparing_parsing(order.parsing))
     ).decode()

@@ -21,6 +21,7 @@ from distroml.cli.terminal import note
 from distroml.client import AsyncClient, Json
 from distroml.client.calls.datasets import RUNNING
 from distroml.client.sizes import size
+from distroml.dataset_tasks import TooLong
 from distroml.datasets import Escape, FormatName, MissingShards, Orient, Partitions, Quote, SampleBy
 from distroml.errors import InvalidRequest
 from distroml.text.quantities import parse_size
@@ -268,6 +269,12 @@ def prepare(
     context: int | None = None,
     field: str | None = None,
     eos: str | None = None,
+    chat: Switch = False,
+    chat_template: str | None = None,
+    chat_date: str | None = None,
+    split_turns: Switch = False,
+    isolate: Switch = False,
+    too_long: TooLong | None = None,
     transform: str | None = None,
     code: str | None = None,
     to: str | None = None,
@@ -282,9 +289,15 @@ def prepare(
     Args:
         name: of the new dataset.
         tokenizer: a tokenizer.json on this machine, or its directory.
-        context: tokens that a sample predicts; default: 1024.
-        field: that has the text; default: text.
+        context: tokens that a sample predicts, or has with --chat or --isolate; default: 1024.
+        field: that has the text or the messages; default: text, or the usual fields of chats.
         eos: the token that ends each document; default: the tokenizer's own.
+        chat: samples are chats: apply the chat template, learn only the answers, and pack as --isolate does.
+        chat_template: a file, or the name of one of the tokenizer's templates; implies --chat.
+        chat_date: what the template takes for today, such as 2026-01-31.
+        split_turns: where the template rewrites earlier turns, make several documents of a chat.
+        isolate: pack whole documents, with position_ids that keep attention within each.
+        too_long: what happens to a document that exceeds the context; default: refuse a chat, split a text.
         transform: module:function that returns None, a sample or several for each sample.
         code: directory that goes along; default: the current one, if it has the transform.
         to: an empty directory or prefix for the new files; default: below those of the source.
@@ -301,6 +314,12 @@ def prepare(
             context=context,
             field=field,
             eos=eos,
+            chat=chat,
+            chat_template=chat_template,
+            chat_date=chat_date,
+            split_turns=split_turns,
+            isolate=isolate,
+            too_long=too_long,
             transform=transform,
             code=code,
             to=to,

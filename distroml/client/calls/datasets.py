@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import os
 import tempfile
 import time
@@ -18,6 +19,7 @@ from distroml.client.calls.jobs import WAIT_POLL_S
 from distroml.client.code.preparing import Place, packed
 from distroml.client.code.upload import upload
 from distroml.client.transport import Json
+from distroml.dataset_tasks import TooLong
 from distroml.errors import InvalidRequest, Unavailable
 
 RUNNING, DONE = "running", "done"
@@ -167,6 +169,12 @@ class DatasetCalls(Calls):
         context: int | None = None,
         field: str | None = None,
         eos: str | None = None,
+        chat: bool = False,
+        chat_template: Place | None = None,
+        chat_date: datetime.date | str | None = None,
+        split_turns: bool = False,
+        isolate: bool = False,
+        too_long: TooLong | None = None,
         transform: str | None = None,
         code: Place | None = None,
         to: Place | None = None,
@@ -179,13 +187,17 @@ class DatasetCalls(Calls):
 
         Args:
             tokenizer: a ``tokenizer.json`` on this machine, or its directory.
-            context, field, eos, lot_bytes: see ``distroml.dataset_tasks.Preparation``.
+            chat: the samples are chats, of which the answers are learned.
+            chat_template: a file, or the name of one of the tokenizer's templates; implies ``chat``.
+            context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.dataset_tasks.Preparation``.
             transform: ``module:function``; it returns None, a sample, or several.
             code: the directory that goes along; default: the current one, if it has the transform's module.
             to: an empty directory or prefix for the new files; default: below those of the source.
             tell: is given lines about what goes along.
         """
-        cargo = await asyncio.to_thread(packed, tokenizer, transform, code, to)
+        cargo = await asyncio.to_thread(
+            packed, tokenizer, transform, code, to, chat=chat, chat_template=chat_template
+        )
         for line in cargo.notes:
             tell(line)
         wish = {
@@ -195,6 +207,12 @@ class DatasetCalls(Calls):
             "context": context,
             "field": field,
             "eos": cargo.eos if eos is None else eos,
+            "chat": cargo.chat,
+            "chat_date": chat_date,
+            # Nodes of an older version refuse these even where they are false.
+            "split_turns": split_turns or None,
+            "isolate": isolate or None,
+            "too_long": too_long,
             "transform": transform,
             "to": None if to is None else absolute(to),
             "lot_bytes": lot_bytes,

@@ -1,4 +1,4 @@
-"""What goes along with a job that prepares a dataset: the tokenizer, and the code of the transform."""
+"""What goes along with a job that prepares a dataset: the tokenizer, its chat template, and the code of the transform."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from distroml.trees import is_within
 Place = str | os.PathLike[str]
 
 TOKENIZER: Final = "distroml-tokenizer.json"
-"""Its path in the job's code."""
+CHAT: Final = "distroml-chat.json"
+"""Their paths in the job's code."""
 
 
 class Cargo(NamedTuple):
@@ -28,10 +29,18 @@ class Cargo(NamedTuple):
     eos: str | None = None
     """The end token that the tokenizer's settings name."""
     notes: Sequence[str] = ()
+    chat: str | None = None
+    """The path of the chat template and the special tokens in the package."""
 
 
 def packed(
-    tokenizer: Place | None, transform: str | None, code: Place | None, to: Place | None
+    tokenizer: Place | None,
+    transform: str | None,
+    code: Place | None,
+    to: Place | None,
+    *,
+    chat: bool = False,
+    chat_template: Place | None = None,
 ) -> Cargo:
     """Pack what is needed. A transform whose module is not here is one that the nodes have installed.
 
@@ -40,6 +49,9 @@ def packed(
     """
     if code is not None and transform is None:
         raise InvalidSpec("code has no effect without a transform.", field="code")
+    chat = chat or chat_template is not None
+    if chat and tokenizer is None:
+        raise InvalidSpec("Chats need a tokenizer; name its directory.", field="tokenizer")
     if code is None and transform is not None and _is_here(transform):
         code = "."
     # The code's name identifies the preparation, which a commit of the same files does not change.
@@ -50,6 +62,13 @@ def packed(
     path = Path(tokenizer).expanduser()
     path = path / "tokenizer.json" if path.is_dir() else path
     package = (package or Package()).adding({TOKENIZER: _read(path)})
+    if chat:
+        from distroml.client.code.chat_settings import (
+            chat_settings,  # each command imports this file
+        )
+
+        package = package.adding({CHAT: chat_settings(path.parent, chat_template)})
+        return Cargo(package, TOKENIZER, notes=notes, chat=CHAT)
     return Cargo(package, TOKENIZER, _end_token(path), notes)
 
 

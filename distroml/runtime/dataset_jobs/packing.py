@@ -6,7 +6,7 @@ import contextlib
 import json
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sized
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -32,11 +32,19 @@ _JSON_TYPES: Final = frozenset({"string", "int64", "float64", "bool", "null"})
 _KEPT: Final = ("classes", "vocabulary", "context", "eos")
 """The settings that say what samples mean."""
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
-_Sized = TypeVar("_Sized", str, bytes)
+_Sized = TypeVar("_Sized", bound=Sized)
 
 
 class Unfit(Exception):
-    """A sample cannot be written; the rest of a sentence that begins with it."""
+    """A sample cannot be written; the rest of a sentence that begins with it.
+
+    Args:
+        number: its id, where later samples may have been read.
+    """
+
+    def __init__(self, why: str, number: int | None = None) -> None:
+        super().__init__(why)
+        self.number = number
 
 
 class Packer(ABC):
@@ -50,8 +58,8 @@ class Packer(ABC):
         return rows[row]
 
     @abstractmethod
-    def taken(self, sample: Sample) -> Any:
-        """What is written of a sample that was made of the one that was read last. Raises ``Unfit``."""
+    def taken(self, sample: Sample, number: int) -> Any:
+        """What is written of a sample that was made of the one that was read last, with this id. Raises ``Unfit``."""
 
     @abstractmethod
     def files(self, taken: Iterable[Any], tally: Counter[str]) -> Iterator[bytes]: ...
@@ -100,14 +108,14 @@ class RecordPacker(Packer):
         self._images = []
         return pictures.Taking(files=self._images).run(rows.__getitem__, row)
 
-    def taken(self, sample: Sample) -> bytes:
+    def taken(self, sample: Sample, number: int) -> bytes:
         try:
             return samples.record_of(sample, self._file_of)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise Unfit(f"cannot be written: {error}") from None
 
     def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
-        return (b"".join([samples.MAGIC, *some]) for some in _batches(taken, self._file_bytes))
+        return (b"".join([samples.MAGIC, *some]) for some in batches(taken, self._file_bytes))
 
     def planned(self, store: DataStore) -> Plan:
         return Plan(format=PREPARED, files=list(store.list()), settings=self._settings)
@@ -133,7 +141,7 @@ class LinePacker(Packer):
         self._is_unchanged, self._file_bytes = is_unchanged, file_bytes
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
 
-    def taken(self, sample: Sample) -> bytes:
+    def taken(self, sample: Sample, number: int) -> bytes:
         try:
             line = self._encoded(sample) + b"\n"
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -146,7 +154,7 @@ class LinePacker(Packer):
         return line
 
     def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
-        return (b"".join(lines) for lines in _batches(taken, self._file_bytes))
+        return (b"".join(lines) for lines in batches(taken, self._file_bytes))
 
     def _encoded(self, sample: Sample) -> bytes:
         if not self._is_unchanged:
@@ -169,38 +177,24 @@ class TokenPacker(Packer):
     parsing = Parsing(format="tokens")
 
     def __init__(self, tokenizer: Path, how: Preparation, file_bytes: int = FILE_BYTES) -> None:
-        self._tokenizer = _load(tokenizer)
+        self._tokenizer = load_tokenizer(tokenizer)
         vocabulary: dict[str, int] = self._tokenizer.get_vocab()
-        self._end = _end_token(vocabulary, how.eos)
+        self._end = end_token(vocabulary, how.eos)
         self._field, context = how.field or "text", how.context or DEFAULT_CONTEXT
         size = max(vocabulary.values()) + 1
-        self._dtype = np.dtype("<u2" if size <= 2**16 else "<u4")
+        self._dtype = dtype_for(size)
         self._sample_bytes = (context + 1) * self._dtype.itemsize
         self._file_bytes = -(-file_bytes // self._sample_bytes) * self._sample_bytes
         told = {"dtype": self._dtype.name, "context": context, "vocabulary": size, "eos": self._end}
         self.beside = {"tokens.json": msgspec.json.encode(told) + b"\n"}
 
-    def taken(self, sample: Sample) -> str:
-        if self._field not in sample:
-            has = ", ".join(map(str, sample)) or "none"
-            raise Unfit(f"has no field {self._field!r} (it has: {has}). Name the text with --field")
-        text = sample[self._field]
-        if not isinstance(text, str):
-            kind = "null" if text is None else type(text).__name__
-            raise Unfit(
-                f"has {kind} in {self._field!r}, not text. Name another --field, or have a --transform mend or drop it"
-            )
-        if not text.isascii():
-            try:
-                text.encode()
-            except UnicodeEncodeError:
-                raise Unfit(f"has half of a surrogate pair in {self._field!r}") from None
-        return text
+    def taken(self, sample: Sample, number: int) -> str:
+        return text_of(sample, self._field)
 
     def files(self, taken: Iterable[str], tally: Counter[str]) -> Iterator[bytes]:
         stream = bytearray()
-        for texts in _batches(taken, BATCH_CHARACTERS):
-            for encoded in self._encoded(texts):
+        for texts in batches(taken, BATCH_CHARACTERS):
+            for encoded in tokenized(self._tokenizer, texts):
                 stream += np.array([*encoded.ids, self._end], self._dtype).tobytes()
             while len(stream) >= self._file_bytes:
                 yield bytes(stream[: self._file_bytes])
@@ -210,14 +204,41 @@ class TokenPacker(Packer):
         if len(stream) > left_over:
             yield bytes(stream[: len(stream) - left_over])
 
-    def _encoded(self, texts: list[str]) -> Any:
+
+def text_of(sample: Sample, field: str) -> str:
+    if field not in sample:
+        has = ", ".join(map(str, sample)) or "none"
+        raise Unfit(f"has no field {field!r} (it has: {has}). Name the text with --field")
+    text = sample[field]
+    if not isinstance(text, str):
+        kind = "null" if text is None else type(text).__name__
+        raise Unfit(
+            f"has {kind} in {field!r}, not text. Name another --field, or have a --transform mend or drop it"
+        )
+    refuse_surrogates(text, repr(field))
+    return text
+
+
+def refuse_surrogates(text: str, where: str) -> None:
+    if not text.isascii():
         try:
-            return self._tokenizer.encode_batch(texts, add_special_tokens=False)
-        except Exception as error:  # the library raises nothing more specific
-            raise InvalidDataset(f"The tokenizer fails on the text: {error}.") from None
+            text.encode()
+        except UnicodeEncodeError:
+            raise Unfit(f"has half of a surrogate pair in {where}") from None
 
 
-def _batches(items: Iterable[_Sized], size: int) -> Iterator[list[_Sized]]:
+def tokenized(tokenizer: Any, texts: list[str]) -> Any:
+    try:
+        return tokenizer.encode_batch(texts, add_special_tokens=False)
+    except Exception as error:  # the library raises nothing more specific
+        raise InvalidDataset(f"The tokenizer fails on the text: {error}.") from None
+
+
+def dtype_for(vocabulary: int) -> np.dtype[Any]:
+    return np.dtype("<u2" if vocabulary <= 2**16 else "<u4")
+
+
+def batches(items: Iterable[_Sized], size: int) -> Iterator[list[_Sized]]:
     batch, filled = [], 0
     for item in items:
         batch.append(item)
@@ -249,7 +270,7 @@ def _plain(value: Any) -> Any:
     return value.tolist()
 
 
-def _load(path: Path) -> Any:
+def load_tokenizer(path: Path) -> Any:
     try:
         from tokenizers import Tokenizer
     except ImportError:
@@ -271,7 +292,7 @@ def _load(path: Path) -> Any:
     return tokenizer
 
 
-def _end_token(vocabulary: dict[str, int], named: str | None) -> int:
+def end_token(vocabulary: dict[str, int], named: str | None) -> int:
     usual = next((token for token in END_TOKENS if token in vocabulary), None)
     token = usual if named is None else named
     if token is None:

@@ -12,12 +12,14 @@ import operator
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from distroml.dataset_tasks import DROPPED, READ, Lot, Order, key_of
+from distroml.dataset_tasks import DROPPED, READ, Lot, Order, Preparation, key_of
 from distroml.errors import DatasetChanged, InvalidDataset
+from distroml.runtime.dataset_jobs.documents import TextPacker
 from distroml.runtime.dataset_jobs.lots import cut
 from distroml.runtime.dataset_jobs.packing import (
     LinePacker,
@@ -52,7 +54,7 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
     assert order.source is not None
     expand = expander(how.transform, code)
     if how.tokenizer is not None:
-        packer: Packer = TokenPacker(code / how.tokenizer, how)
+        packer = _token_packer(code, how, source)
     elif how.transform is None:
         is_plain = fits_lines(source.summary)
         packer = (
@@ -60,10 +62,14 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
             if is_plain
             else RecordPacker(source.summary, is_unchanged=True)
         )
-    elif _makes_files(source, supply, expand):
-        packer = RecordPacker(source.summary, is_unchanged=False)
     else:
-        packer = LinePacker(is_unchanged=False)
+        dropped, makes_files = _probed(source, supply, expand)
+        expand = _skipping(dropped, expand)
+        packer = (
+            RecordPacker(source.summary, is_unchanged=False)
+            if makes_files
+            else LinePacker(is_unchanged=False)
+        )
     _claim(target, key_of(order.source, how))
     lots = cut(source.chunks["length"], how.lot_bytes)
 
@@ -71,9 +77,7 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
         tally: Counter[str] = Counter()
         samples = _samples(source, supply, lots[number], reached, packer.read)
         plans, parts = [], []
-        for count, data in enumerate(
-            packer.files(_taken(samples, source, expand, packer, tally), tally)
-        ):
+        for count, data in enumerate(_files(samples, source, expand, packer, tally)):
             name = f"part-{number:04}-{count:04}{packer.suffix}"
             in_memory = _InMemory({name: data, **packer.beside}, target.url)
             planned = packer.planned(in_memory)
@@ -89,16 +93,35 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
     rank.work(sizes, len(source.names), written)
 
 
-def _makes_files(source: Index, supply: Supply, expand: Expand) -> bool:
-    """Whether the first sample that a transform makes of a dataset with images or bytes has some too. Alike on all ranks."""
+def _token_packer(code: Path, how: Preparation, source: Index) -> Packer:
+    assert how.tokenizer is not None
+    if how.chat is not None:
+        from distroml.runtime.dataset_jobs.chats.packing import ChatPacker  # only this needs jinja2
+
+        return ChatPacker(code / how.tokenizer, code / how.chat, how, source.summary.format)
+    return (TextPacker if how.isolate else TokenPacker)(code / how.tokenizer, how)
+
+
+def _probed(source: Index, supply: Supply, expand: Expand) -> tuple[int, bool]:
+    """What a transform makes of a dataset with images or bytes. Alike on all ranks.
+
+    Returns:
+        How many samples it was seen to drop at the beginning, and whether the first that it makes has images or bytes too.
+    """
     if not any("image" in one.type or "bytes" in one.type for one in source.summary.fields):
-        return False
+        return 0, False
     first = _samples(source, supply, range(len(source.chunks)), lambda _: None, operator.getitem)
+    dropped = 0
     with contextlib.suppress(Unfit):  # the lot that has this sample says so
         for number, sample in islice(first, MAX_PROBED):
             if made := expand(sample, number):
-                return any(map(has_files, made))
-    return True
+                return dropped, any(map(has_files, made))
+            dropped += 1
+    return dropped, True
+
+
+def _skipping(dropped: int, expand: Expand) -> Expand:
+    return lambda sample, number: [] if number < dropped else expand(sample, number)
 
 
 def _claim(target: DataStore, key: str) -> None:
@@ -145,22 +168,29 @@ def _samples(
         done_bytes += len(data)
 
 
-def _taken(
+def _files(
     samples: Iterator[tuple[int, Sample]],
     index: Index,
     expand: Expand,
     packer: Packer,
     tally: Counter[str],
-) -> Iterator[Any]:
-    for number, sample in samples:
-        try:
-            taken = [packer.taken(one) for one in expand(sample, number)]
-        except Unfit as error:
-            file, place = index.place_of(number)
-            raise InvalidDataset(f"Sample #{number} ({file}, sample {place}) {error}.") from None
-        tally[READ] += 1
-        tally[DROPPED] += not taken
-        yield from taken
+) -> Iterator[bytes]:
+    number = 0
+
+    def taken() -> Iterator[Any]:
+        nonlocal number
+        for number, sample in samples:
+            some = [packer.taken(one, number) for one in expand(sample, number)]
+            tally[READ] += 1
+            tally[DROPPED] += not some
+            yield from some
+
+    try:
+        yield from packer.files(taken(), tally)
+    except Unfit as error:
+        number = number if error.number is None else error.number
+        file, place = index.place_of(number)
+        raise InvalidDataset(f"Sample #{number} ({file}, sample {place}) {error}.") from None
 
 
 class _InMemory:

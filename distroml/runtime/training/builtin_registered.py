@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import packed
 from distroml.runtime.datasets.labels import classes_of
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.training.batches.datasets import BYTE_VALUES
@@ -28,6 +29,10 @@ from distroml.spec import JobSpec, option_value
 
 TEXT_FIELDS = ("text", "txt")
 _BORDER = b"\n"
+_MIXED = (
+    "Some samples are packed documents, with input_ids, labels and position_ids, and others are not; the transformer reads "
+    "one kind. Prepare all datasets of a mix with --chat or --isolate."
+)
 
 
 def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[str, int]]:
@@ -72,7 +77,7 @@ class _Classified:
 def _for_classifier(
     dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
 ) -> tuple[Registered, dict[str, int]]:
-    if TOKENS in first and not pairing.targets:
+    if (TOKENS in first or packed.is_packed(first)) and not pairing.targets:
         raise InvalidDataset(
             f"The model '{spec.model}' tells classes apart, and {dataset!r} has tokens. Use model: transformer."
         )
@@ -106,19 +111,55 @@ class _Tokens:
     vocabulary: int
 
     def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        if self.field == packed.INPUT_IDS and packed.is_packed(sample):
+            raise InvalidDataset(_MIXED)
         tokens = _tokens_of(sample, self.field)
         if len(tokens) > self.context + 1:
             begin = random.randrange(len(tokens) - self.context)
             tokens = tokens[begin : begin + self.context + 1]
-        if tokens.min() < 0 or tokens.max() >= self.vocabulary:
-            raise InvalidDataset(
-                f"A sample has tokens from {tokens.min()} to {tokens.max()}, and the vocabulary has {self.vocabulary}; "
-                "set dataset_options.vocabulary."
-            )
+        _check_vocabulary(tokens, self.vocabulary)
         inputs = np.zeros(self.context, np.int64)
         targets = np.full(self.context, IGNORED, np.int64)
         inputs[: len(tokens) - 1], targets[: len(tokens) - 1] = tokens[:-1], tokens[1:]
         return inputs, targets
+
+
+@dataclass(frozen=True)
+class _Documents:
+    """Packed documents: each token with its position, and the label of the next token of the same document."""
+
+    context: int
+    vocabulary: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        if not packed.is_packed(sample):
+            raise InvalidDataset(_MIXED)
+        tokens, labels, places = (_tokens_of(sample, name) for name in packed.FIELDS)
+        if not len(tokens) == len(labels) == len(places):
+            raise InvalidDataset(
+                f"The fields {', '.join(packed.FIELDS)} of a sample differ in length."
+            )
+        if places[0] or ((places[1:] != 0) & (np.diff(places) != 1)).any():
+            raise InvalidDataset("The position_ids of a sample must count from 0 in each document.")
+        if len(tokens) > self.context:
+            raise InvalidDataset(
+                f"A sample has {len(tokens):,} tokens of packed documents, which are not cut, and the model a context of "
+                f"{self.context:,}. Raise model_options.context, or prepare the dataset with a smaller --context."
+            )
+        _check_vocabulary(np.concatenate([tokens, labels[labels != IGNORED]]), self.vocabulary)
+        inputs = np.zeros((self.context, 2), np.int64)
+        targets = np.full(self.context, IGNORED, np.int64)
+        inputs[: len(tokens), 0], inputs[: len(tokens), 1] = tokens, places
+        targets[: len(tokens) - 1] = np.where(places[1:] == 0, IGNORED, labels[1:])
+        return inputs, targets
+
+
+def _check_vocabulary(tokens: NDArray[Any], vocabulary: int) -> None:
+    if tokens.min() < 0 or tokens.max() >= vocabulary:
+        raise InvalidDataset(
+            f"A sample has tokens from {tokens.min()} to {tokens.max()}, and the vocabulary has {vocabulary}; "
+            "set dataset_options.vocabulary."
+        )
 
 
 def _tokens_of(sample: Mapping[str, Any], field: str) -> NDArray[Any]:
@@ -140,7 +181,7 @@ def _for_transformer(
     dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
 ) -> tuple[Registered, dict[str, int]]:
     usual = tuple(name for name in (TOKENS, *TEXT_FIELDS) if name in first)[:1]
-    fields = pairing.inputs or usual
+    fields = pairing.inputs or usual or ((packed.INPUT_IDS,) if packed.is_packed(first) else ())
     if len(fields) != 1 or pairing.targets:
         raise InvalidDataset(
             "The transformer predicts the next token of one field with text or tokens: name that in "
@@ -157,7 +198,10 @@ def _for_transformer(
     context = int(option_value(spec, "model", "context"))
     if "context" not in spec.model_options:
         context = _setting(dataset, "context") or context
-    data = Registered(dataset, _Tokens(fields[0], context, vocabulary), draws=True)
+    if fields[0] == packed.INPUT_IDS and packed.is_packed(first):
+        data = Registered(dataset, _Documents(context, vocabulary))
+    else:
+        data = Registered(dataset, _Tokens(fields[0], context, vocabulary), draws=True)
     return data, {"vocabulary": vocabulary, "context": context}
 
 

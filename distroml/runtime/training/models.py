@@ -12,11 +12,14 @@ from torch.nn import functional
 
 INITIAL_STD = 0.02
 
+Hidden = Tensor | tuple[Tensor, Tensor]
+"""What a transformer's layers hand on: activations, with the positions of the tokens where documents are packed."""
+
 
 class _Layer(nn.Module):
     """A model's method as a layer of a pipeline, with the modules that it uses."""
 
-    def __init__(self, method: Callable[[Tensor], Tensor], *used: nn.Module) -> None:
+    def __init__(self, method: Callable[..., Hidden], *used: nn.Module) -> None:
         super().__init__()
         self.forward, self.used = method, nn.ModuleList(used)
 
@@ -92,12 +95,18 @@ class Block(nn.Module):
             nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width), nn.Dropout(dropout)
         )
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, hidden: Hidden) -> Hidden:
+        x, places = hidden if isinstance(hidden, tuple) else (hidden, None)
         n, length, width = x.shape
         qkv = self.qkv(self.norm_attention(x)).view(n, length, 3, self.heads, width // self.heads)
         query, key, value = qkv.permute(2, 0, 3, 1, 4)
         attended = functional.scaled_dot_product_attention(
-            query, key, value, is_causal=True, dropout_p=self.dropout if self.training else 0.0
+            query,
+            key,
+            value,
+            attn_mask=None if places is None else _within_documents(places),
+            is_causal=places is None,
+            dropout_p=self.dropout if self.training else 0.0,
         )
         x = x + functional.dropout(
             self.project(attended.transpose(1, 2).reshape(n, length, width)),
@@ -105,12 +114,26 @@ class Block(nn.Module):
             self.training,
         )
         out: Tensor = x + self.mlp(self.norm_mlp(x))
-        return out
+        return out if places is None else (out, places)
+
+
+def _within_documents(places: Tensor) -> Tensor:
+    """bool [n, 1, query, key]: a token at position p of its document sees itself and the p tokens before it."""
+    at = torch.arange(places.shape[1], device=places.device)
+    back = at[:, None] - at
+    return (back >= 0) & (back <= places[:, None, :, None])
+
+
+class _FinalNorm(nn.LayerNorm):
+    """No later layer needs the positions."""
+
+    def forward(self, hidden: Hidden) -> Tensor:
+        return super().forward(hidden[0] if isinstance(hidden, tuple) else hidden)
 
 
 class Transformer(nn.Module):
     """A decoder-only transformer (Radford et al., 2019): tokens int64 [n, length] to scores
-    [n, length, vocabulary].
+    [n, length, vocabulary]. Packed documents are int64 [n, length, 2]: each token with its position in its document.
 
     Args:
         tied: share the token embedding with the output layer (Press and Wolf, EACL 2017).
@@ -129,7 +152,7 @@ class Transformer(nn.Module):
         super().__init__()
         self.tokens, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
         self.blocks = nn.ModuleList(Block(width, heads, dropout) for _ in range(layers))
-        self.norm = nn.LayerNorm(width)
+        self.norm = _FinalNorm(width)
         self.head = nn.Linear(width, vocabulary, bias=False)
         self.dropout = dropout
         for name, parameter in self.named_parameters():
@@ -151,7 +174,11 @@ class Transformer(nn.Module):
         embedding = _Layer(self._embed, self.tokens, self.positions)
         return [embedding, *self.blocks, self.norm, self.head]
 
-    def _embed(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
+    def _embed(self, tokens: Tensor) -> Hidden:
+        if is_packed := tokens.dim() == 3:
+            tokens, places = (one.contiguous() for one in tokens.unbind(2))
+        else:
+            places = torch.arange(tokens.shape[1], device=tokens.device)
         x = self.tokens(tokens) + self.positions(places)
-        return functional.dropout(x, self.dropout, self.training)
+        x = functional.dropout(x, self.dropout, self.training)
+        return (x, places) if is_packed else x

@@ -287,6 +287,22 @@ def test_values_that_strict_json_lacks_stay(work: Work) -> None:
     assert list(work.written().values()) == [work.source.read_bytes()]
 
 
+SEEN: list[str] = []
+
+
+def keeps_the_second(sample: dict[str, Any]) -> Any:
+    SEEN.append(sample["__key__"])
+    return sample if sample["__key__"] == "1" else None
+
+
+def test_what_a_transform_dropped_while_it_was_tried_is_not_transformed_again(work: Work) -> None:
+    work.source = stored_images.write(work.directory / "tar", "webdataset", stored_images.FILES)
+    SEEN.clear()
+    outcome = work.run(transform=named(keeps_the_second))
+    assert [one["__key__"] for one in work.samples(outcome)] == ["1"]
+    assert SEEN.count("0") == 1
+
+
 def paints_some(sample: dict[str, Any]) -> dict[str, Any]:
     if sample["__key__"] == "1":
         sample["png"][0, 0] = 7

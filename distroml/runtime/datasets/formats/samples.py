@@ -17,7 +17,7 @@ import numpy as np
 from msgspec.msgpack import Decoder, Ext
 
 from distroml.datasets import Parsing
-from distroml.runtime.datasets.formats import pictures
+from distroml.runtime.datasets.formats import packed, pictures
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -53,7 +53,10 @@ def record_of(sample: Sample, file_of: Callable[[Any], bytes | None]) -> bytes:
         np.save(stream := io.BytesIO(), np.asarray(value), allow_pickle=False)
         return Ext(_ARRAY, stream.getvalue())
 
-    data = msgspec.msgpack.encode(sample, enc_hook=extension)
+    return framed(msgspec.msgpack.encode(sample, enc_hook=extension))
+
+
+def framed(data: bytes) -> bytes:
     return _LENGTH.pack(len(data)) + data
 
 
@@ -90,18 +93,21 @@ class Samples:
         return _fields(types), others
 
     def decode(self, chunk: Chunk) -> Rows:
-        return _Records(chunk.data)
+        dtype = chunk.settings.get(packed.SETTING)
+        return _Records(
+            chunk.data, partial(packed.sample_of, np.dtype(dtype)) if dtype else _decode
+        )
 
 
 class _Records:
-    def __init__(self, data: bytes) -> None:
-        self._data, self._borders = memoryview(data), array("q", [0])
+    def __init__(self, data: bytes, decode: Callable[[memoryview], Sample]) -> None:
+        self._data, self._borders, self._decode = memoryview(data), array("q", [0]), decode
         while (at := self._borders[-1]) < len(data):
             self._borders.append(at + _LENGTH.size + int.from_bytes(data[at : at + 8], "little"))
         self.size_bytes = len(data) + 8 * len(self._borders)
 
     def __getitem__(self, row: int, /) -> Sample:
-        return _decode(self._data[self._borders[row] + _LENGTH.size : self._borders[row + 1]])
+        return self._decode(self._data[self._borders[row] + _LENGTH.size : self._borders[row + 1]])
 
 
 def _walk(stream: BinaryIO, finds_types: bool, tally: Tally, size_bytes: int) -> None:
