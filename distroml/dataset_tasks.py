@@ -7,7 +7,6 @@ the others. When the job has completed, the leader makes the outcome of those fi
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -121,7 +120,8 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
         | None
     ) = None
     chat_date: (
-        Annotated[datetime.date, Meta(description="what the chat template takes for today")] | None
+        Annotated[_Text, Meta(description="what the chat template takes for today: 2026-01-31")]
+        | None
     ) = None
     split_turns: Annotated[
         bool,

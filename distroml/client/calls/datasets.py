@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 import os
 import tempfile
 import time
@@ -171,7 +170,7 @@ class DatasetCalls(Calls):
         eos: str | None = None,
         chat: bool = False,
         chat_template: Place | None = None,
-        chat_date: datetime.date | str | None = None,
+        chat_date: str | None = None,
         split_turns: bool = False,
         isolate: bool = False,
         too_long: TooLong | None = None,

@@ -63,9 +63,8 @@ def packed(
     path = path / "tokenizer.json" if path.is_dir() else path
     package = (package or Package()).adding({TOKENIZER: _read(path)})
     if chat:
-        from distroml.client.code.chat_settings import (
-            chat_settings,  # each command imports this file
-        )
+        # Here, since each command imports this file.
+        from distroml.client.code.chat_settings import chat_settings
 
         package = package.adding({CHAT: chat_settings(path.parent, chat_template)})
         return Cargo(package, TOKENIZER, notes=notes, chat=CHAT)

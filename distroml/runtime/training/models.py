@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from itertools import pairwise
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -12,7 +13,7 @@ from torch.nn import functional
 
 INITIAL_STD = 0.02
 
-Hidden = Tensor | tuple[Tensor, Tensor]
+Hidden: TypeAlias = Tensor | tuple[Tensor, Tensor]
 """What a transformer's layers hand on: activations, with the positions of the tokens where documents are packed."""
 
 
@@ -84,11 +85,15 @@ class CNN(nn.Module):
 
 
 class Block(nn.Module):
-    """Causal self-attention and a two-layer perceptron, each normalised before and added after."""
+    """Causal self-attention and a two-layer perceptron, each normalised before and added after.
 
-    def __init__(self, width: int, heads: int, dropout: float) -> None:
+    Args:
+        is_last: no later layer needs the positions.
+    """
+
+    def __init__(self, width: int, heads: int, dropout: float, *, is_last: bool) -> None:
         super().__init__()
-        self.heads, self.dropout = heads, dropout
+        self.heads, self.dropout, self.is_last = heads, dropout, is_last
         self.norm_attention, self.norm_mlp = nn.LayerNorm(width), nn.LayerNorm(width)
         self.qkv, self.project = nn.Linear(width, 3 * width), nn.Linear(width, width)
         self.mlp = nn.Sequential(
@@ -114,7 +119,7 @@ class Block(nn.Module):
             self.training,
         )
         out: Tensor = x + self.mlp(self.norm_mlp(x))
-        return out if places is None else (out, places)
+        return out if places is None or self.is_last else (out, places)
 
 
 def _within_documents(places: Tensor) -> Tensor:
@@ -122,13 +127,6 @@ def _within_documents(places: Tensor) -> Tensor:
     at = torch.arange(places.shape[1], device=places.device)
     back = at[:, None] - at
     return (back >= 0) & (back <= places[:, None, :, None])
-
-
-class _FinalNorm(nn.LayerNorm):
-    """No later layer needs the positions."""
-
-    def forward(self, hidden: Hidden) -> Tensor:
-        return super().forward(hidden[0] if isinstance(hidden, tuple) else hidden)
 
 
 class Transformer(nn.Module):
@@ -151,8 +149,10 @@ class Transformer(nn.Module):
     ) -> None:
         super().__init__()
         self.tokens, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
-        self.blocks = nn.ModuleList(Block(width, heads, dropout) for _ in range(layers))
-        self.norm = _FinalNorm(width)
+        self.blocks = nn.ModuleList(
+            Block(width, heads, dropout, is_last=at == layers - 1) for at in range(layers)
+        )
+        self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, vocabulary, bias=False)
         self.dropout = dropout
         for name, parameter in self.named_parameters():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import random
 from pathlib import Path
 from typing import Any
@@ -125,8 +124,24 @@ def test_the_date_is_declared_and_variables_come_from_the_sample(prepared: Prepa
     chats = [ONE | {"chat_template_kwargs": {"mood": "!"}}]
     with pytest.raises(InvalidDataset, match="--chat-date"):
         prepared(chats)
-    dataset = prepared(chats, chat_date=datetime.date(2024, 7, 26))
+    dataset = prepared(chats, chat_date="2024-07-26")
     assert prepared.shown(dataset) == [f"26 Jul 2024 00!<s>{Q}{A}"]
+
+
+@pytest.mark.parametrize(
+    ("how", "told"),
+    [
+        ({"chat_date": "2026-02-30"}, "must be a date like"),
+        ({"chat_date": "2026-02-28"}, "--chat-date has no effect"),
+        ({"split_turns": True}, "--split-turns has no effect"),
+    ],
+)
+def test_an_option_that_the_template_cannot_use_is_refused(
+    prepared: Preparer, how: dict[str, Any], told: str
+) -> None:
+    write_model(prepared.model, MARKED)
+    with pytest.raises(InvalidDataset, match=told):
+        prepared([ONE], **how)
 
 
 def test_the_nulls_that_a_table_adds_are_not_written(prepared: Preparer, tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ def learned(rendered: Rendered, offsets: Sequence[Span], *, is_marked: bool) -> 
     for begin, end in rendered.answers:
         touched = (lasts > begin) & (firsts < end)
         for at in () if is_marked else np.flatnonzero(touched & ((firsts < begin) | (lasts > end))):
-            first, last = offsets[at]
+            first, last = offsets[int(at)]
             if (text[first:begin] + text[end:last]).strip():
                 if text[max(first, begin) : min(last, end)].strip():
                     raise Unfit(

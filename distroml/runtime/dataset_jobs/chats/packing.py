@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -68,7 +69,7 @@ class ChatPacker(DocumentPacker):
         sources = config.chat_template
         named = [_Named("default", sources)] if isinstance(sources, str) else sources
         self._templates = {
-            one.name: Template(one.template, tokens, how.chat_date)
+            one.name: Template(one.template, tokens, _date(how.chat_date))
             for one in named
             if one.name in ("default", "tool_use")
         }
@@ -77,6 +78,12 @@ class ChatPacker(DocumentPacker):
         if how.split_turns and all(one.has_marks for one in self._templates.values()):
             raise InvalidDataset(
                 "--split-turns has no effect: this chat template marks its answers with {% generation %}."
+            )
+        if how.chat_date and not any(
+            one.mentions("strftime_now") for one in self._templates.values()
+        ):
+            raise InvalidDataset(
+                "--chat-date has no effect: this chat template does not call strftime_now."
             )
         added = {one.content for one in tokenizer.get_added_tokens_decoder().values()}
         self._ends = tuple(one.strip() for one in added if one.strip())
@@ -132,6 +139,13 @@ def _check_written(template: Template, chat: Chat, text: str) -> None:
         raise Unfit(
             "has a content in parts, which the chat template prints as a Python list. Have a --transform join them"
         )
+
+
+def _date(text: str | None) -> datetime.date | None:
+    try:
+        return None if text is None else datetime.date.fromisoformat(text)
+    except ValueError:
+        raise InvalidDataset(f"--chat-date must be a date like 2026-01-31, not {text!r}.") from None
 
 
 def _settings(path: Path) -> tuple[_Config, dict[str, str]]:
