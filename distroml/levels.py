@@ -25,6 +25,7 @@ from distroml.store_urls import is_for_datasets_only
 
 if TYPE_CHECKING:
     from distroml.commands import AnyCommand
+    from distroml.dataset_tasks import Preparation
     from distroml.datasets import Parsing
     from distroml.spec import JobSpec
 
@@ -208,6 +209,11 @@ FIELDS: Final[dict[str, int]] = {
     "Job.opened": 10,
     "Job.lineage": 10,
     "Parsing.images": 10,
+    "Preparation.chat": 10,
+    "Preparation.chat_date": 10,
+    "Preparation.split_turns": 10,
+    "Preparation.isolate": 10,
+    "Preparation.too_long": 10,
     "JobSpec.node_selector": 10,
     "Node.failures": 10,
     "Job.ruled_out": 10,
@@ -290,6 +296,7 @@ class _Need(NamedTuple):
 
 
 _T = TypeVar("_T")
+_Prepared = TypeVar("_Prepared", bound="Preparation")
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -322,6 +329,11 @@ def sparing(spec: JobSpec) -> JobSpec:
 def sparing_parsing(parsing: Parsing) -> Parsing:
     """The same for how the files of a dataset are read."""
     return as_of(max([FIRST, *(need.level for need in _needs_in(parsing, "parsing."))]), parsing)
+
+
+def sparing_preparation(how: _Prepared) -> _Prepared:
+    """The same for how a dataset is prepared."""
+    return as_of(max([FIRST, *(need.level for need in _needs_in(how, ""))]), how)
 
 
 def without_defaults(spec: JobSpec) -> JobSpec:
@@ -358,7 +370,8 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
     spec = getattr(command, "spec", None)
     unmet = None if spec is None else _first_unmet(level, spec)
     if unmet is None and (order := getattr(command, "order", None)):
-        needs = _needs_in(order.parsing, "parsing.")
+        needs = [*_needs_in(order.parsing, "parsing.")]
+        needs += _needs_in(order.preparation, "") if order.preparation else ()
         unmet = next((need for need in needs if need.level > level), None)
     if unmet is None and level < DATA_SOURCES:
         unmet = _new_source(command)

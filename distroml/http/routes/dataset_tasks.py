@@ -131,11 +131,12 @@ async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
     wish = await body_as(call, PrepareRequest)
     name = _checked_name(wish.name, "as")
     to = None if wish.to is None else data_url(parse_data_url(wish.to, "to"))
-    if (answer := await _answered_before(call, wish)) is not None:
+    hashed = levels.sparing_preparation(wish)  # as a node of an older version would
+    if (answer := await _answered_before(call, hashed)) is not None:
         return answer
     order = preparing(named_version(call, Role.SUBMIT), name, wish.preparation, to)
     check_place(call.caller, call.services.state(), order.project, order.url, "to")
-    return await _started(call, order, wish)
+    return await _started(call, order, hashed)
 
 
 async def get_task(call: Call, query: Read) -> web.StreamResponse:

@@ -7,6 +7,8 @@ from collections import Counter
 from distroml import dataset_tasks as tasks
 from distroml.text.quantities import counted
 
+BORDERS = "Call a model of transformers with use_cache=False and no attention_mask, or attention crosses the borders."
+
 
 def packing_notes(how: tasks.Preparation, tally: Counter[str]) -> list[str]:
     noun, notes = "chat" if how.chat else "document", []
@@ -16,6 +18,7 @@ def packing_notes(how: tasks.Preparation, tally: Counter[str]) -> list[str]:
             f"Packed {counted(tally[tasks.DOCUMENTS], noun)} with {counted(tokens, 'token')}, of which "
             f"{tally[tasks.LEARNED]:,} are learned. Padding fills {100 * padding:.1f} % of the samples."
         )
+        notes.append(BORDERS)
     if count := tally[tasks.REWRITTEN]:
         notes.append(
             f"Split where the template rewrites earlier turns: {counted(count, noun)}. Each part counts as a chat."

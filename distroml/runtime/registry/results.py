@@ -29,6 +29,7 @@ from distroml.runtime.datasets.index import MAX_INDEX_BYTES, Index
 from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import decode_part
 from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.registry.packing_notes import packing_notes
 from distroml.store_urls import parse_data_url
 from distroml.text.quantities import counted, first_of
 from distroml.trees import Entry
@@ -112,7 +113,7 @@ def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
         )
     if order.kind == "verify":
         return Outcome(order.url, None, _bounded(_verified(order, lots)))
-    index, notes = _prepared(lots) if order.kind == "prepare" else _indexed(plans[0], lots)
+    index, notes = _prepared(order, lots) if order.kind == "prepare" else _indexed(plans[0], lots)
     if order.total_samples not in (None, index.extent.samples):
         raise InvalidDataset(
             f"The files have {counted(index.extent.samples, 'sample')}, and total_samples says "
@@ -131,7 +132,7 @@ def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
     return index, [*notes, *summary.warnings]
 
 
-def _prepared(lots: Sequence[Lot]) -> tuple[Index, list[str]]:
+def _prepared(order: Order, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
     tally = sum((Counter(lot.tally) for lot in lots), Counter[str]())
     notes = []
     if tally[DROPPED]:
@@ -145,6 +146,7 @@ def _prepared(lots: Sequence[Lot]) -> tuple[Index, list[str]]:
             f"Left out at the ends of {counted(len(lots), 'lot')}: {left_over}, too few for a sample."
             + ("" if plans else " Give a smaller --context.")
         )
+    notes += packing_notes(order.preparation, tally) if order.preparation else []
     if not plans:
         raise InvalidDataset(" ".join(["No sample is left.", *notes]))
     files = sorted(file for plan in plans for file in plan.files)

@@ -17,6 +17,7 @@ from distroml.runtime.dataset_jobs.preparing import prepare
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.runtime.registry.packing_notes import BORDERS
 from tests.runtime.dataset_jobs import ranks
 from tests.runtime.dataset_jobs.chat_models import (
     FORGETFUL,
@@ -116,7 +117,7 @@ def test_a_chat_is_split_only_where_the_template_rewrites_it(prepared: Preparer)
         f"<s>{Q}<turn>assistant\n[hm|a<end>]\n",
         f"<s>{Q}{UNLEARNED}{SECOND}",
     ]
-    assert "rewrites earlier turns: 1 chat." in prepared.notes[1]
+    assert "rewrites earlier turns: 1 chat." in prepared.notes[2]
 
 
 def test_the_date_is_declared_and_variables_come_from_the_sample(prepared: Preparer) -> None:
@@ -227,12 +228,13 @@ def test_what_is_too_long_or_has_no_answer_is_counted(prepared: Preparer) -> Non
     assert prepared.shown(prepared(chats, context=24, too_long="drop")) == [f"<s>{Q}{A}"]
     assert prepared.notes == (
         "Packed 1 chat with 24 tokens, of which 2 are learned. Padding fills 0.0 % of the samples.",
+        BORDERS,
         "Left out: 1 chat without an answer to learn (role assistant).",
         "Left out: 2 chats of more than 24 tokens.",
     )
     cut = prepared.shown(prepared(chats, context=24, too_long="truncate"))
     assert cut == [f"<s>{Q}{A}", f"<s>{Q}<turn>assistant\n[xxx]"]
-    assert prepared.notes[2:] == (
+    assert prepared.notes[3:] == (
         "Truncated: 2 chats of more than 24 tokens, by 47 tokens.",
         "Left out of these: 1 whose first answer was cut off altogether.",
     )
@@ -245,7 +247,7 @@ def test_texts_keep_their_borders_and_long_ones_are_split(prepared: Preparer) ->
     assert prepared.shown(dataset) == ["0[12345]", "6[</s>]", "x[y</s>]", "z[</s>]"]
     assert dataset[0]["position_ids"].tolist() == [0, 1, 2, 0, 1, 0]
     assert dataset.batch([0, 1])["labels"].shape == (2, 6)
-    assert prepared.notes[1:] == (
+    assert prepared.notes[2:] == (
         "Left out: 1 document without text.",
         "Split: 1 document of more than 6 tokens.",
     )

@@ -14,6 +14,7 @@ from torch.nn import functional
 from distroml.errors import InvalidDataset
 from distroml.misspelt import meant
 from distroml.runtime.datasets.fields import is_index
+from distroml.runtime.datasets.formats.packed import INPUT_IDS, is_packed
 from distroml.runtime.datasets.reading.collating import dtypes_of
 from distroml.runtime.datasets.reading.dataset import Dataset
 
@@ -74,6 +75,11 @@ class Pairing:
         """
         inputs, targets = self._fields_of(sample)
         if not targets:
+            if inputs == (INPUT_IDS,) and is_packed(sample):
+                raise InvalidDataset(
+                    "A pair of inputs and next tokens would ignore the labels and position_ids of these samples. Leave "
+                    "dataset_options.inputs out, and give all three fields to the model in the adapter's forward."
+                )
             tokens = self._numbers(sample, inputs[0], "inputs")
             if len(inputs) > 1 or not is_tokens(tokens):
                 raise InvalidDataset(
