@@ -16,11 +16,24 @@ from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats.interface import Chunk
 from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.samples import MAGIC, record_of
 from tests.fuzz.target import Target
-from tests.runtime.datasets.samples import npy_bytes, write_dataset, write_tar
+from tests.runtime.datasets.samples import (
+    audio_bytes,
+    image_bytes,
+    npy_bytes,
+    write_dataset,
+    write_tar,
+)
 
 _PARSING: Final = Parsing(on_error="skip", chunk_bytes=256)
-_SETTINGS: Final = {"dtype": None, "context": 2, "vocabulary": None}
+_SETTINGS: Final = {
+    "dtype": None,
+    "context": 2,
+    "vocabulary": None,
+    "classes": [],
+    "class_level": 0,
+}
 
 
 def samples(name: str, data: bytes) -> None:
@@ -57,8 +70,36 @@ def _tokens() -> list[bytes]:
     return [npy_bytes(np.arange(12, dtype=np.uint16).reshape(shape)) for shape in (12, (4, 3))]
 
 
+def _arrays() -> list[bytes]:
+    members = [
+        ("x", ">f4", (2,)),
+        ("s", "U2"),
+        ("in", [("t", "M8[s]"), ("d", "m8[ms]"), ("b", "S2")]),
+    ]
+    arrays = np.ones(5), np.ones((3, 2, 2), np.float16, order="F"), np.zeros(3, members)
+    return list(map(npy_bytes, arrays))
+
+
+def _sounds() -> list[bytes]:
+    """Ogg is left out: each file gets a serial number of its own, and seeds must be the same each time."""
+    frames = np.sin(np.arange(400) / 3) / 2
+    return [
+        audio_bytes(frames, 8000, kind) for kind in ("WAV", "RF64", "AIFF", "NIST", "FLAC", "MP3")
+    ]
+
+
+def _records() -> list[bytes]:
+    pixels = np.zeros((2, 2, 3), np.uint8)
+    sample = {"n": 1, "raw": b"a", "image": pixels, "in": {"row": np.ones(2), "texts": ["a"]}}
+    record = record_of(sample, lambda value: image_bytes(value) if value is pixels else None)
+    return [MAGIC + record, MAGIC + record * 3]
+
+
 TARGETS: Final = (
     Target("dataset_tar", partial(samples, "webdataset"), lambda: list(_archives()), 1),
     Target("dataset_mds", partial(samples, "mds"), _shards, 1),
     Target("dataset_tokens", partial(samples, "tokens"), _tokens, 1),
+    Target("dataset_npy", partial(samples, "npy"), _arrays, 1),
+    Target("dataset_audio", partial(samples, "audio"), _sounds, 1),
+    Target("dataset_samples", partial(samples, "samples"), _records, 1),
 )

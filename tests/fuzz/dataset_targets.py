@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 import zstandard
+from msgspec.structs import replace
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
@@ -67,11 +68,11 @@ def dataset_part(data: bytes) -> None:
         _assert_sound(merged)
 
 
-def dataset_lines(data: bytes) -> None:
+def dataset_lines(data: bytes, parsing: Parsing = _PARSING) -> None:
     """Each sample that the scan of a file has counted can be read."""
-    format = format_named(("csv", "jsonl", "text")[len(data) % 3])
+    format = format_named("text" if parsing.sample_by else ("csv", "jsonl", "text")[len(data) % 3])
     try:
-        scanned = format.scan("a", io.BytesIO(data), _PARSING, {})
+        scanned = format.scan("a", io.BytesIO(data), parsing, {})
         fields, settings = format.settle({}, {scanned.fields: "a"})
     except InvalidDataset:
         return
@@ -92,6 +93,11 @@ def dataset_lines(data: bytes) -> None:
             )
         )
         assert all(len(rows[row]) <= len(fields) for row in range(cut.rows))
+
+
+def dataset_passages(data: bytes) -> None:
+    """The same for paragraphs and documents."""
+    dataset_lines(data, replace(_PARSING, sample_by="paragraph" if len(data) % 4 else "document"))
 
 
 def _lines() -> Iterator[bytes]:
@@ -115,4 +121,5 @@ TARGETS: Final = (
     ),
     Target("dataset_part", dataset_part, lambda: [zstandard.decompress(encode_part(_part()))], 1),
     Target("dataset_lines", dataset_lines, lambda: list(_lines()), 1),
+    Target("dataset_passages", dataset_passages, lambda: list(_lines()), 1),
 )

@@ -8,6 +8,8 @@
 | webdataset | ``__key__`` (the number), ``npy`` (x), ``cls`` (label), ``txt`` |
 | tokens | ``tokens``: ``CONTEXT + 1`` of them below ``VOCABULARY``; the first three spell the number |
 | images | ``image``: 8 x 8, its first pixel spells the number; ``label``: its folder, of which there are ``files`` |
+| audio | ``audio``: its first value spells the number; ``sampling_rate``; ``label``: its folder |
+| npy | ``array``: the number, and x |
 """
 
 from __future__ import annotations
@@ -51,6 +53,10 @@ def number_of(sample: Mapping[str, Any]) -> int:
         return int(sample["__key__"])
     if "text" in sample:
         return int(sample["text"].split()[1])
+    if "array" in sample:
+        return int(sample["array"][0])
+    if "audio" in sample:
+        return int(sample["audio"][0][0] * 2**15)
     digits = sample["tokens"][:3] if "tokens" in sample else sample["image"][0][0]
     return int.from_bytes(bytes(int(digit) for digit in digits), "big")
 
@@ -75,6 +81,17 @@ def image_bytes(pixels: Any, kind: str = "PNG", **options: Any) -> bytes:
     buffer = io.BytesIO()
     image = pixels if isinstance(pixels, Image.Image) else Image.fromarray(pixels)
     image.save(buffer, kind, **options)
+    return buffer.getvalue()
+
+
+def audio_bytes(
+    frames: Any, rate: int = 16_000, kind: str = "WAV", subtype: str | None = None
+) -> bytes:
+    """An array of frames, or of frames and channels, as a file."""
+    import soundfile
+
+    buffer = io.BytesIO()
+    soundfile.write(buffer, frames, rate, subtype, format=kind)
     return buffer.getvalue()
 
 
@@ -213,6 +230,17 @@ def _images(folder: Path, numbers: range) -> None:
         (folder / f"{number:08}.png").write_bytes(image_bytes(pixels))
 
 
+def _audio(folder: Path, numbers: range) -> None:
+    folder.mkdir(exist_ok=True)
+    for number in numbers:
+        (folder / f"{number:08}.wav").write_bytes(audio_bytes(np.full(32, number, np.int16)))
+
+
+def _npy(stem: Path, numbers: range) -> None:
+    rows = [[number, *record(number)["x"]] for number in numbers]
+    np.save(stem.with_suffix(".npy"), np.array(rows, np.float32).reshape(-1, 5))
+
+
 _WRITERS: dict[str, Callable[[Path, range], None]] = {
     "jsonl": _jsonl,
     "text": _text,
@@ -222,5 +250,7 @@ _WRITERS: dict[str, Callable[[Path, range], None]] = {
     "webdataset": _webdataset,
     "tokens": _tokens,
     "images": _images,
+    "audio": _audio,
+    "npy": _npy,
 }
 FORMATS = (*_WRITERS, "mds")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import math
+import re
+from collections.abc import Sequence
 from functools import lru_cache
 from tokenize import TokenError
 from typing import Any, Final, NamedTuple
@@ -13,10 +15,12 @@ from numpy.lib import format as npy
 from numpy.typing import NDArray
 
 from distroml.runtime.datasets.formats.tally import Broken
+from distroml.text.quantities import first_of
 
 MAGIC: Final = b"\x93NUMPY"
 MAX_HEADER_BYTES: Final = 10_240
 _REMEMBERED_HEADERS = 1024
+_MOST_NAMED = 4
 
 
 class Header(NamedTuple):
@@ -42,13 +46,35 @@ def array_of(data: bytes) -> NDArray[Any]:
     return view.copy() if dtype.isnative else view.astype(dtype.newbyteorder("="), order="C")
 
 
+def check_size(size_bytes: int, expected_bytes: int) -> None:
+    """Of a file, against what its header says."""
+    if more := size_bytes - expected_bytes:
+        raise Broken(
+            "it is cut off" if more < 0 else f"it has {more:,} bytes more than its header says"
+        )
+
+
+def of_each_kind(names: Sequence[str]) -> list[str]:
+    """The first of the names that differ only in their numbers, which are those of shards of one array."""
+    return sorted({re.sub(r"\d+", "0", name): name for name in reversed(names)}.values())
+
+
+def unlike_names(names: Sequence[str]) -> str:
+    """Some of them for a message; empty if all are of one kind."""
+    kinds = of_each_kind(names)
+    return first_of(kinds, _MOST_NAMED) if len(kinds) > 1 else ""
+
+
 @lru_cache(_REMEMBERED_HEADERS)
 def _parsed(head: bytes) -> Header:
     # Parsing takes fifty times as long as the rest of a small sample, and most arrays have the same header.
     stream = io.BytesIO(head)
     try:
-        is_first = npy.read_magic(stream) == (1, 0)
-        read = npy.read_array_header_1_0 if is_first else npy.read_array_header_2_0
+        version = npy.read_magic(stream)
+        if version == (3, 0):  # it is version 2 in UTF-8, and numpy offers no reader of its header
+            text = head[12:].decode().encode("ascii", "backslashreplace")
+            stream = io.BytesIO(len(text).to_bytes(4, "little") + text)
+        read = npy.read_array_header_1_0 if version == (1, 0) else npy.read_array_header_2_0
         shape, is_by_columns, dtype = read(stream)
     except (ValueError, SyntaxError, TypeError, TokenError) as error:
         raise Broken(f"it is no .npy array ({error})") from None

@@ -36,7 +36,11 @@ SUFFIXES: Final = {
         ".avif",
         ".jp2",
     ),
+    "audio": (".wav", ".wave", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff"),
+    "npy": (),  # the name of a file does not tell it from tokens
 }
+PROSE: Final = (".md", ".markdown", ".mdx", ".rst", ".adoc", ".org", ".tex")
+"""Suffixes of text that lies beside all kinds of data, and so is read only when it is asked for."""
 MANIFESTS: Final = {
     "arrow": ("state.json", "dataset_info.json", "dataset_dict.json"),
     "mds": ("index.json",),
@@ -45,6 +49,8 @@ MANIFESTS: Final = {
 }
 """Names or suffixes of files that hold no samples, and that a format reads to learn about those that do."""
 OF_LINES: Final = ("jsonl", "text", "csv")
+OF_FOLDERS: Final = ("images", "audio")
+"""The formats in which a file is a sample."""
 
 _FORMAT_OF_SUFFIX: Final = {one: name for name, some in SUFFIXES.items() for one in some}
 _MAGIC: Final = {
@@ -54,6 +60,10 @@ _MAGIC: Final = {
     "tokens": re.compile(rb"\x93NUMPY"),
     "images": re.compile(
         rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]|GIF8[79]a.{0,8}\0|RIFF....WEBP", re.DOTALL
+    ),
+    "audio": re.compile(
+        rb"(?:RIFF|RF64)....WAVE|fLaC[\0\x80]\0\0\x22|OggS\0\x02|ID3[\x02-\x04]\0[\0\x40\x80]\0",
+        re.DOTALL,
     ),
 }
 _UNREADABLE: Final = (
@@ -102,7 +112,7 @@ def problem_of(head: bytes, format: str) -> str:
         if magic.match(head):
             return reason
     found = _by_magic(head)
-    if found and found != format:
+    if found and found != format and (found, format) != ("tokens", "npy"):
         return f"its contents are of the format {found}, and the dataset is read as {format} (see --format)"
     if format != "text" and _WEB_PAGE.match(head):
         return "it is HTML or XML, as a download that went wrong leaves it"

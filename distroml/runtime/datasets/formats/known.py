@@ -12,7 +12,7 @@ from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.index import PREPARED
 
 NAMES: Final[tuple[str, ...]] = get_args(FormatName)
-_LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow"}
+_LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow", "soundfile": "soundfile"}
 
 
 @functools.cache
@@ -28,5 +28,9 @@ def format_named(name: str) -> Format:
             raise
         raise InvalidDataset(
             f"The format {name} needs {library}, which is not installed: pip install 'distroml[data]'"
+        ) from None
+    except OSError as error:  # soundfile, where its wheel brings no libsndfile
+        raise InvalidDataset(
+            f"The format {name} needs a library of the system: {error}. Install it on all nodes."
         ) from None
     return found

@@ -6,6 +6,7 @@ import posixpath
 import re
 import struct
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, BinaryIO, NamedTuple
 
@@ -48,7 +49,6 @@ _BESIDE_TOKENS = re.compile(
     rf"(?<![a-z])({_NO_TOKENS})(?![a-z])[^/]*$|(?<![^/])({_NO_TOKENS})/", re.IGNORECASE
 )
 """Names of what trainers and tokenizing scripts leave beside tokens, often as integers of the same type."""
-_MOST_NAMED = 4
 
 
 class _Described(Struct, frozen=True):
@@ -130,13 +130,31 @@ def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[
             f"Named like indexes, masks or weights, and not read as tokens: {first_of(beside, 2)}. If they are tokens, "
             "name them and the others with --include."
         )
-    kinds = sorted({re.sub(r"\d+", "0", name): name for name in reversed(chosen)}.values())
-    if len(kinds) > 1 and not parsing.include and not indexed.issuperset(chosen):
+    unlike = arrays.unlike_names(chosen)
+    if unlike and not parsing.include and not indexed.issuperset(chosen):
         warnings.append(
-            f"Files of unlike names are all read as tokens: {first_of(kinds, _MOST_NAMED)}. If some hold something else, "
+            f"Files of unlike names are all read as tokens: {unlike}. If some hold something else, "
             "choose with --include."
         )
     return chosen, warnings
+
+
+def are_other_arrays(
+    names: Sequence[str], head_of: Callable[[str], bytes], parsing: Parsing, most_looks: int
+) -> bool:
+    """Whether files that may be tokens by their names are arrays of something else than integers."""
+    chosen, _ = _of_tokens(names, parsing)
+    if parsing.dtype or parsing.context:
+        return False
+    headers = []
+    for name in arrays.of_each_kind(chosen)[:most_looks]:
+        with suppress(Broken):  # its scan says what is wrong
+            headers.append(arrays.header_of(head_of(name)))
+    integers = [one for one in headers if one.dtype.name in DTYPES]
+    # Beside rows of tokens the others are broken files, which may be left out.
+    if parsing.on_error == "skip" and any(len(one.shape) == 2 for one in integers):
+        return False
+    return len(integers) < len(headers)
 
 
 def fields_in(
@@ -245,10 +263,7 @@ def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layou
         raise InvalidDataset(
             f"The header of {name!r} says that its tokens are {layout.dtype.name}, not {told}. Leave the dtype out."
         )
-    if (more := size_bytes - layout.offset - layout.tokens * layout.dtype.itemsize) != 0:
-        raise Broken(
-            "it is cut off" if more < 0 else f"it has {more:,} bytes more than its header says"
-        )
+    arrays.check_size(size_bytes, layout.offset + layout.tokens * layout.dtype.itemsize)
     return layout
 
 
@@ -256,7 +271,8 @@ def _npy_layout(head: bytes) -> _Layout:
     length, shape, dtype, is_by_columns = arrays.header_of(head)
     if dtype.name not in DTYPES or len(shape) not in (1, 2) or shape[1:] in ((0,), (1,)):
         raise Broken(
-            f"it holds {dtype.name}{list(shape)}, while tokens are integers, in one run or in rows of at least two"
+            f"it holds {dtype.name}{list(shape)}, while tokens are integers, in one run or in rows of at least two "
+            "(for the rows of any array, give --format npy)"
         )
     if len(shape) == 1:
         return _Layout(length, dtype, shape[0])
@@ -281,7 +297,7 @@ def _width(name: str, layout: _Layout, context: int | None) -> int:
     if context is None:
         raise InvalidDataset(
             f"Nothing says how long the samples in {name!r} are. Give --context, such as 2048, or register "
-            f'a folder that also has a {DESCRIPTION} with "context".'
+            f'a folder that also has a {DESCRIPTION} with "context". If these are no tokens, give --format npy.'
         )
     return context + 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
@@ -12,13 +13,15 @@ from pathspec import GitIgnoreSpec
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import detection
+from distroml.runtime.datasets.formats import detection, tokens
 from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.stores.interface import Listed
 from distroml.text.quantities import first_of
 
 MAX_LOOKS = 64
 """Of how many files the first bytes are fetched to tell their format."""
+MANY_TEXTS, SMALL_TEXT_BYTES = 20, 2**16
+"""So many files, of which half are so small, are more likely documents than shards of lines."""
 
 _BESIDE_DATA: Final = re.compile(
     r"(?:^|/)(?:"
@@ -69,15 +72,69 @@ def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed]
             f"There are only files that describe data, and none that hold any: {some(files)}."
         )
     groups = _by_format(data, head_of, parsing.format)
+    if parsing.sample_by:
+        _add_texts(groups, parsing)
+    if "tokens" in groups and _are_arrays(groups["tokens"], files, parsing, head_of):
+        alike = groups.pop("tokens")
+        groups["npy"] = [file for file in alike if not _is_bin(file)] or alike
     format = parsing.format or _only_format(groups)
     chosen = groups.get(format, [])
     if format in detection.OF_LINES and parsing.format and parsing.include:
         chosen = data
     elif not chosen:
         chosen = [file for file in data if not _is_document(file.name)] or data
-    renamed = [file for file in chosen if detection.by_name(file.name) not in ("", format)]
+    own = ("", format, "tokens" if format == "npy" else "")
+    renamed = [file for file in chosen if detection.by_name(file.name) not in own]
     warnings = [f"Read as {format}, whatever the name says: {some(renamed)}."] if renamed else []
+    if "audio" in groups and format != "audio" and not parsing.format:
+        warnings.append(
+            f"The files are read as {format}. For the audio beside them, give --format audio."
+        )
+    if format == "text" and not parsing.sample_by and _look_like_documents(chosen):
+        warnings.append(
+            f"Each line of these {len(chosen):,} files is a sample. If each file is one, give --sample-by document."
+        )
     return Choice(format, sorted(file.name for file in chosen), warnings)
+
+
+def _add_texts(groups: dict[str, list[Listed]], parsing: Parsing) -> None:
+    """Who says what a sample of text is means Markdown and the like too, and all of no format that ``include`` picks."""
+    unknown = groups.get("", [])
+    if texts := [
+        one
+        for one in unknown
+        if parsing.include or detection.suffix_of(one.name) in detection.PROSE
+    ]:
+        groups["text"] = groups.get("text", []) + texts
+
+
+def _look_like_documents(files: Sequence[Listed]) -> bool:
+    sizes = [file.size_bytes for file in files]
+    return len(sizes) >= MANY_TEXTS and statistics.median(sizes) <= SMALL_TEXT_BYTES
+
+
+def _are_arrays(
+    alike: Sequence[Listed],
+    files: Sequence[Listed],
+    parsing: Parsing,
+    head_of: Callable[[Listed], bytes],
+) -> bool:
+    """Whether files that are named like tokens are read as npy."""
+    if parsing.format:
+        return parsing.format == "npy"
+    if any(map(_is_bin, alike)) or manifests(files, "tokens"):
+        return False
+    filled = {file.name: file for file in alike if file.size_bytes}
+    return tokens.are_other_arrays(
+        list(filled),
+        lambda name: detection.unpacked_head(head_of(filled[name])),
+        parsing,
+        MAX_LOOKS,
+    )
+
+
+def _is_bin(file: Listed) -> bool:
+    return detection.suffix_of(file.name) == ".bin"
 
 
 def _is_document(name: str) -> bool:
@@ -112,13 +169,15 @@ def _only_format(groups: dict[str, list[Listed]]) -> str:
     known = {format: files for format, files in groups.items() if format}
     filled = {name: files for name, files in known.items() if any(one.size_bytes for one in files)}
     known = filled or known
-    if "images" in known:  # captions and labels, as Hugging Face has them beside images
-        known = {
+    if not known.keys().isdisjoint(detection.OF_FOLDERS):
+        known = {  # without captions and labels, as Hugging Face has them beside such files
             name: files
             for name, files in known.items()
-            if name == "images"
+            if name in detection.OF_FOLDERS
             or not all(posixpath.basename(one.name).startswith("metadata.") for one in files)
         }
+        # Beside files of another format, such as a list of its clips, audio is passed over.
+        known = {name: files for name, files in known.items() if name != "audio"} or known
     if len(known) == 1:
         return next(iter(known))
     if known:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.errors import InvalidDataset, NotFound
+from distroml.runtime.datasets.formats import metadata
 from distroml.runtime.datasets.index import Index, Span
 from distroml.runtime.datasets.previews.documents import Wanted
 
@@ -57,7 +58,7 @@ def pick(index: Index, wanted: Wanted) -> Picked:
     for sample, chunk in zip(ids, index.chunks_of(np.array(ids, np.int64)).tolist(), strict=True):
         row = sample - int(index.first_ids[chunk])
         picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
-    return Picked(picks, _excerpt(index, chunks), len(ids) < len(wished))
+    return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(wished))
 
 
 def _wished(index: Index, wanted: Wanted) -> list[int]:

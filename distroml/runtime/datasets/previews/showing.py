@@ -46,6 +46,8 @@ def values_of(sample: Sample, fields: Sequence[Field]) -> dict[str, PreviewValue
         if types.get(name) in ("image", "image[]") and (images := _images(value)):
             thumbnails += 1
             values[_name(name)] = _pictured(images, has_room=thumbnails <= MAX_THUMBNAILS)
+        elif types.get(name) == "audio" and isinstance(value, np.ndarray):
+            values[_name(name)] = _heard(value, sample.get("sampling_rate"), characters)
         else:
             values[_name(name)] = _value(value, characters)
     return values
@@ -76,6 +78,15 @@ def _pictured(images: list[NDArray[np.uint8]], *, has_room: bool) -> PreviewValu
     text = f"{width} × {height}" + (f", the first of {len(images):,}" if len(images) > 1 else "")
     has_pixels = has_room and images[0].size > 0
     return PreviewValue("image", text, thumbnail=_thumbnail(images[0]) if has_pixels else None)
+
+
+def _heard(waveform: NDArray[Any], rate: Any, characters: int) -> PreviewValue:
+    """The first values of a recording are silence, and say nothing of it."""
+    if not (isinstance(rate, int) and rate > 0 and waveform.ndim == 2 and waveform.size):
+        return _value(waveform, characters)
+    peak = max(float(waveform.max()), -float(waveform.min()))
+    text = f"{waveform.dtype.name}{list(waveform.shape)} {waveform.shape[1] / rate:,.2f} s, peak {peak:.2f}"
+    return PreviewValue("array", text)
 
 
 def _thumbnail(pixels: NDArray[np.uint8]) -> str:

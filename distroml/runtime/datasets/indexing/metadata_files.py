@@ -1,0 +1,148 @@
+"""Which files are the metadata of a folder of images or audio, and their rows, as the formats of tables read them."""
+
+from __future__ import annotations
+
+import io
+import posixpath
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets import labels
+from distroml.runtime.datasets.formats import compression, detection, encodings, metadata
+from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Sample
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.formats.widening import widened
+from distroml.runtime.datasets.index import Field, Span, hash_of
+from distroml.runtime.datasets.indexing import choosing
+from distroml.runtime.datasets.indexing.streams import read_range
+from distroml.runtime.datasets.stores.interface import DataStore, Listed
+
+KEY: Final = "file_name"
+MAX_BYTES = 2**29
+"""Of the metadata of a dataset, as files and as rows. Each reader has the rows in memory."""
+
+_FORMATS: Final = {"metadata.csv": "csv", "metadata.jsonl": "jsonl", "metadata.parquet": "parquet"}
+
+
+def _format_of(name: str) -> str:
+    return _FORMATS.get(compression.plain_name(posixpath.basename(name)), "")
+
+
+def beside(names: Sequence[str], listed: Sequence[Listed], parsing: Parsing) -> list[Listed]:
+    """Those in the folders of these files, and above them. An ``include`` that picks the files need not pick them too."""
+    above = {""}
+    for folder in {name.rpartition("/")[0] for name in names}:
+        while folder not in above:
+            above.add(folder)
+            folder = folder.rpartition("/")[0]
+    found = [
+        file
+        for file in listed
+        if "metadata." in file.name and _format_of(file.name) and file.size_bytes
+        if posixpath.dirname(file.name) in above
+    ]
+    return choosing.matching(found, replace(parsing, include=()))
+
+
+def may_name_files(store: DataStore, file: Listed, parsing: Parsing) -> bool:
+    """False for a table of something else, which then need not be readable."""
+    head = read_range(store, file, 0, HEAD_BYTES)
+    if _format_of(file.name) == "parquet" or detection.problem_of(head, "text"):
+        return True
+    head = detection.unpacked_head(head)
+    return KEY.encode() in encodings.as_utf8(
+        head, encodings.of_head(head, parsing.encoding) or encodings.UTF8
+    )
+
+
+def check_options(files: Sequence[Listed], format: str, parsing: Parsing) -> None:
+    """Refuse an option for metadata that none of these files would read."""
+    read = {option for file in files for option in format_named(_format_of(file.name)).options}
+    for option in metadata.OPTIONS:
+        if option not in read and getattr(parsing, option) is not None:
+            raise InvalidDataset(
+                f"The files are read as {format}, and that format has no --{option.replace('_', '-')} but for a "
+                f"metadata.csv with the column {KEY}. Leave it out, or give another --format.",
+                field=f"parsing.{option}",
+            )
+
+
+def too_large(name: str) -> InvalidDataset:
+    return InvalidDataset(
+        f"With {name} the metadata have more than {MAX_BYTES:,} bytes, and each worker would hold them. Register the folders "
+        "one by one, pack the samples as WebDataset or Parquet, or leave the metadata out with --exclude."
+    )
+
+
+class Table:
+    """One file of metadata, scanned.
+
+    Raises:
+        InvalidDataset: it cannot be read. That is so with ``on_error: skip`` too, since all its files would be lost.
+    """
+
+    def __init__(self, store: DataStore, file: Listed, parsing: Parsing) -> None:
+        if file.size_bytes > MAX_BYTES:
+            raise too_large(file.name)
+        stored = read_range(store, file, 0, file.size_bytes)
+        self.name, self.format = file.name, format_named(_format_of(file.name))
+        self.span = Span(file.name, len(stored), 0, len(stored), hash_of(stored))
+        given = {option: getattr(parsing, option) for option in metadata.OPTIONS}
+        try:
+            self._data = _unpacked(file.name, stored)
+            if problem := detection.problem_of(self._data[:HEAD_BYTES], self.format.name):
+                raise BrokenFile(file.name, problem)
+            self.scanned = self.format.scan(
+                file.name, io.BytesIO(self._data), Parsing(on_error=parsing.on_error, **given), {}
+            )
+        except BrokenFile as error:
+            raise InvalidDataset(
+                f"{file.name}: {error.finding.reason}. Repair the file, or leave it out with --exclude."
+            ) from None
+
+    def rows(self, fields: tuple[Field, ...], settings: dict[str, object]) -> Iterator[Sample]:
+        """``fields`` and ``settings`` are those of ``settled``."""
+        data, note, shared = self._data, self.scanned.note, self.scanned.shared
+        footer = data[shared.offset : shared.offset + shared.length] if shared else b""
+        for offset, length, count, _, detail in self.scanned.cuts:
+            stored = data[offset : offset + length]
+            chunk = Chunk(
+                stored, self.name, len(data), offset, count, detail, footer, note, settings
+            )
+            rows = widened(self.format.decode(chunk), fields)
+            yield from map(rows.__getitem__, range(count))
+
+
+def settled(tables: Sequence[Table]) -> tuple[tuple[Field, ...], dict[str, object]]:
+    """The fields that all have together, and the settings with which each is read."""
+    first, folders = tables[0], dict[str, Table]()
+    schemas: dict[tuple[Field, ...], str] = {}
+    for one in tables:
+        twin = folders.setdefault(posixpath.dirname(one.name), one)
+        if twin is not one or one.format is not first.format:
+            raise InvalidDataset(
+                f"There are metadata in {(first if twin is one else twin).name} and in {one.name}. Keep one format, and one "
+                "file in a folder, or leave one out with --exclude."
+            )
+        schemas.setdefault(one.scanned.fields, one.name)
+    fields, settings = first.format.settle({}, schemas)
+    return labels.of_files(fields, schemas), settings
+
+
+def _unpacked(name: str, stored: bytes) -> bytes:
+    if not (codec := compression.codec_of(stored[:HEAD_BYTES])):
+        return stored
+    plain = io.BytesIO()
+    try:
+        for piece in compression.unpacked(codec, io.BytesIO(stored).read):
+            plain.write(piece)
+            if plain.tell() > MAX_BYTES:
+                raise too_large(name)
+    except compression.Damaged as error:
+        raise BrokenFile(name, str(error)) from None
+    return plain.getvalue()
