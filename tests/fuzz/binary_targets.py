@@ -14,10 +14,11 @@ import numpy as np
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import audio_framing
 from distroml.runtime.datasets.formats.interface import Chunk
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.samples import MAGIC, record_of
-from tests.fuzz.target import Target
+from tests.fuzz.target import Target, caught
 from tests.runtime.datasets.samples import (
     audio_bytes,
     image_bytes,
@@ -49,7 +50,12 @@ def samples(name: str, data: bytes) -> None:
         stored = data[offset : offset + length]
         chunk = Chunk(stored, "a", len(data), offset, count, detail, shared, found.note, {})
         rows = format.decode(chunk)
-        assert all(rows[row].keys() <= names for row in range(count))
+        assert all(set(map(str, rows[row])) <= names for row in range(count))
+
+
+def prepared(data: bytes) -> None:
+    """Its scan does not decode what ``prepare`` has just encoded, so reading a sample may be refused too."""
+    caught(partial(samples, "samples"), data, InvalidDataset)
 
 
 def _archives() -> Iterator[bytes]:
@@ -81,11 +87,12 @@ def _arrays() -> list[bytes]:
 
 
 def _sounds() -> list[bytes]:
-    """Ogg is left out: each file gets a serial number of its own, and seeds must be the same each time."""
     frames = np.sin(np.arange(400) / 3) / 2
-    return [
-        audio_bytes(frames, 8000, kind) for kind in ("WAV", "RF64", "AIFF", "NIST", "FLAC", "MP3")
-    ]
+    kinds = ("WAV", "RF64", "AIFF", "NIST", "FLAC", "MP3")
+    # An encoder gives each Ogg file another serial number, so this is an empty last page with its checksum.
+    page = b"OggS\0\x04" + bytes(21)
+    ogg = page[:22] + audio_framing._ogg_checksum(page) + page[26:]
+    return [ogg, *(audio_bytes(frames, 8000, kind) for kind in kinds)]
 
 
 def _records() -> list[bytes]:
@@ -101,5 +108,5 @@ TARGETS: Final = (
     Target("dataset_tokens", partial(samples, "tokens"), _tokens, 1),
     Target("dataset_npy", partial(samples, "npy"), _arrays, 1),
     Target("dataset_audio", partial(samples, "audio"), _sounds, 1),
-    Target("dataset_samples", partial(samples, "samples"), _records, 1),
+    Target("dataset_samples", prepared, _records, 1),
 )
