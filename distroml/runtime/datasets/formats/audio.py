@@ -51,7 +51,7 @@ class _Bytes(io.BytesIO):
         return self.tell()
 
 
-class _Stream(soundfile.SoundFile):  # type: ignore[misc, no-any-unimported]
+class _Stream(soundfile.SoundFile):  # type: ignore[misc]
     def seekable(self) -> bool:
         # Or soundfile seeks after each read, which fails in a FLAC that does not say its length.
         return False

@@ -48,6 +48,9 @@ MANIFESTS: Final = {
     "parquet": ("00000000000000000000.json", "_last_checkpoint"),  # of a Delta table
 }
 """Names or suffixes of files that hold no samples, and that a format reads to learn about those that do."""
+METADATA: Final = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
+"""Names of the tables that say more of the images or audio beside them, in rows with a ``FILE_NAME``."""
+FILE_NAME: Final = "file_name"
 OF_LINES: Final = ("jsonl", "text", "csv")
 OF_FOLDERS: Final = ("images", "audio")
 """The formats in which a file is a sample."""
@@ -119,6 +122,17 @@ def problem_of(head: bytes, format: str) -> str:
     if format == "csv" and _has_objects(head):
         return "its contents are of the format jsonl, and the dataset is read as csv (see --format)"
     return ""
+
+
+def is_metadata(name: str) -> bool:
+    return compression.plain_name(posixpath.basename(name)) in METADATA
+
+
+def may_name_files(head: bytes, encoding: str | None) -> bool:
+    """False where the first stored bytes of a table show that it has no column that names files."""
+    head = unpacked_head(head)
+    text = encodings.as_utf8(head, encodings.of_head(head, encoding) or encodings.UTF8)
+    return FILE_NAME.encode() in text or bool(problem_of(head, "text"))
 
 
 def _by_magic(head: bytes) -> str:

@@ -77,7 +77,7 @@ def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed]
     if "tokens" in groups and _are_arrays(groups["tokens"], files, parsing, head_of):
         alike = groups.pop("tokens")
         groups["npy"] = [file for file in alike if not _is_bin(file)] or alike
-    format = parsing.format or _only_format(groups)
+    format = parsing.format or _only_format(groups, parsing, head_of)
     chosen = groups.get(format, [])
     if format in detection.OF_LINES and parsing.format and parsing.include:
         chosen = data
@@ -165,19 +165,34 @@ def _by_format(
     return groups
 
 
-def _only_format(groups: dict[str, list[Listed]]) -> str:
+def _are_metadata(
+    files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed], bytes]
+) -> bool:
+    is_named = all(detection.is_metadata(file.name) for file in files)
+    first = next((file for file in files if file.size_bytes), None)
+    return is_named and (not first or detection.may_name_files(head_of(first), parsing.encoding))
+
+
+def _only_format(
+    groups: dict[str, list[Listed]], parsing: Parsing, head_of: Callable[[Listed], bytes]
+) -> str:
     known = {format: files for format, files in groups.items() if format}
     filled = {name: files for name, files in known.items() if any(one.size_bytes for one in files)}
     known = filled or known
-    if not known.keys().isdisjoint(detection.OF_FOLDERS):
-        known = {  # without captions and labels, as Hugging Face has them beside such files
+    if "images" in known:  # captions and labels, as Hugging Face has them beside images
+        known = {
             name: files
             for name, files in known.items()
-            if name in detection.OF_FOLDERS
+            if name == "images"
             or not all(posixpath.basename(one.name).startswith("metadata.") for one in files)
         }
-        # Beside files of another format, such as a list of its clips, audio is passed over.
-        known = {name: files for name, files in known.items() if name != "audio"} or known
+    if "audio" in known:  # beside the files of another format it is passed over
+        others = {name: files for name, files in known.items() if name != "audio"}
+        known = {
+            name: files
+            for name, files in others.items()
+            if not _are_metadata(files, parsing, head_of)
+        } or {"audio": known["audio"]}
     if len(known) == 1:
         return next(iter(known))
     if known:

@@ -18,13 +18,14 @@ from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.fields import index_warnings
 from distroml.runtime.datasets.formats import folders, metadata
+from distroml.runtime.datasets.formats.detection import FILE_NAME
 from distroml.runtime.datasets.formats.folders import LABEL, Folder
 from distroml.runtime.datasets.formats.interface import Format, Sample, Scanned, Selection
 from distroml.runtime.datasets.formats.metadata import Metadata
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import MAX_WARNINGS, Field
 from distroml.runtime.datasets.indexing import metadata_files
-from distroml.runtime.datasets.indexing.metadata_files import KEY, Table
+from distroml.runtime.datasets.indexing.metadata_files import Table
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 from distroml.text.quantities import counted, first_of
 
@@ -66,7 +67,7 @@ def described(
     warnings = []
     if unread := sorted(set(told_of) - {one.name for one in tables}):
         warnings.append(
-            f"Not read as metadata, for want of rows with a {KEY}: {first_of(unread, _MOST_NAMED)}."
+            f"Not read as metadata, for want of rows with a {FILE_NAME}: {first_of(unread, _MOST_NAMED)}."
         )
     if not tables:
         return Described(told_of=told_of, warnings=warnings)
@@ -88,8 +89,10 @@ def described(
 
 def _key_in(fields: Iterable[Field], format: Folder) -> str:
     """The column that names the files; empty if none does."""
-    names = [one.name for one in fields if one.name == KEY or one.name.endswith(f"_{KEY}")]
-    usual = [one for one in (KEY, f"{format.field}_{KEY}") if one in names]
+    names = [
+        one.name for one in fields if one.name == FILE_NAME or one.name.endswith(f"_{FILE_NAME}")
+    ]
+    usual = [one for one in (FILE_NAME, f"{format.field}_{FILE_NAME}") if one in names]
     return next(iter(usual or names), "")
 
 
@@ -190,7 +193,9 @@ class _Join:
                 self.warnings.append(
                     f"The column {one.name!r} is the field {name!r}, since samples have one of that name."
                 )
-        if others := [one.name for one in fields if one.name.endswith((f"_{KEY}", f"{KEY}s"))]:
+        if others := [
+            one.name for one in fields if one.name.endswith((f"_{FILE_NAME}", f"{FILE_NAME}s"))
+        ]:
             self.warnings.append(
                 f"A sample has one file. Those in {first_of(others, _MOST_NAMED)} are not read, and it has their paths."
             )

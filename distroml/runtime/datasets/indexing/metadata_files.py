@@ -5,14 +5,13 @@ from __future__ import annotations
 import io
 import posixpath
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets import labels
-from distroml.runtime.datasets.formats import compression, detection, encodings, metadata
+from distroml.runtime.datasets.formats import compression, detection, metadata
 from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Sample
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
@@ -22,15 +21,8 @@ from distroml.runtime.datasets.indexing import choosing
 from distroml.runtime.datasets.indexing.streams import read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
-KEY: Final = "file_name"
 MAX_BYTES = 2**29
 """Of the metadata of a dataset, as files and as rows. Each reader has the rows in memory."""
-
-_FORMATS: Final = {"metadata.csv": "csv", "metadata.jsonl": "jsonl", "metadata.parquet": "parquet"}
-
-
-def _format_of(name: str) -> str:
-    return _FORMATS.get(compression.plain_name(posixpath.basename(name)), "")
 
 
 def beside(names: Sequence[str], listed: Sequence[Listed], parsing: Parsing) -> list[Listed]:
@@ -43,31 +35,27 @@ def beside(names: Sequence[str], listed: Sequence[Listed], parsing: Parsing) -> 
     found = [
         file
         for file in listed
-        if "metadata." in file.name and _format_of(file.name) and file.size_bytes
+        if "metadata." in file.name and detection.is_metadata(file.name) and file.size_bytes
         if posixpath.dirname(file.name) in above
     ]
     return choosing.matching(found, replace(parsing, include=()))
 
 
 def may_name_files(store: DataStore, file: Listed, parsing: Parsing) -> bool:
-    """False for a table of something else, which then need not be readable."""
-    head = read_range(store, file, 0, HEAD_BYTES)
-    if _format_of(file.name) == "parquet" or detection.problem_of(head, "text"):
-        return True
-    head = detection.unpacked_head(head)
-    return KEY.encode() in encodings.as_utf8(
-        head, encodings.of_head(head, parsing.encoding) or encodings.UTF8
-    )
+    """A table of something else need not be readable."""
+    return detection.may_name_files(read_range(store, file, 0, HEAD_BYTES), parsing.encoding)
 
 
 def check_options(files: Sequence[Listed], format: str, parsing: Parsing) -> None:
     """Refuse an option for metadata that none of these files would read."""
-    read = {option for file in files for option in format_named(_format_of(file.name)).options}
+    read = {
+        option for file in files for option in format_named(detection.by_name(file.name)).options
+    }
     for option in metadata.OPTIONS:
         if option not in read and getattr(parsing, option) is not None:
             raise InvalidDataset(
                 f"The files are read as {format}, and that format has no --{option.replace('_', '-')} but for a "
-                f"metadata.csv with the column {KEY}. Leave it out, or give another --format.",
+                f"metadata.csv with the column {detection.FILE_NAME}. Leave it out, or give another --format.",
                 field=f"parsing.{option}",
             )
 
@@ -90,7 +78,7 @@ class Table:
         if file.size_bytes > MAX_BYTES:
             raise too_large(file.name)
         stored = read_range(store, file, 0, file.size_bytes)
-        self.name, self.format = file.name, format_named(_format_of(file.name))
+        self.name, self.format = file.name, format_named(detection.by_name(file.name))
         self.span = Span(file.name, len(stored), 0, len(stored), hash_of(stored))
         given = {option: getattr(parsing, option) for option in metadata.OPTIONS}
         try:

@@ -114,6 +114,7 @@ def test_bytes_are_the_file() -> None:
     ("name", "data", "format"),
     [
         ("clips.jsonl", b'{"a": 1}', "jsonl"),
+        ("metadata.csv", b"id|text\na|hello", "csv"),
         ("a.png", image_bytes(np.zeros((1, 1), np.uint8)), "images"),
     ],
 )
