@@ -71,7 +71,7 @@ def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed]
         raise InvalidDataset(
             f"There are only files that describe data, and none that hold any: {some(files)}."
         )
-    groups = _by_format(data, head_of, parsing.format)
+    groups = _by_format(data, head_of, "tokens" if parsing.format == "npy" else parsing.format)
     if parsing.sample_by:
         _add_texts(groups, parsing)
     if "tokens" in groups and _are_arrays(groups["tokens"], files, parsing, head_of):
