@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -297,6 +297,8 @@ class _Need(NamedTuple):
 
 _T = TypeVar("_T")
 _Prepared = TypeVar("_Prepared", bound="Preparation")
+_METADATA: Final = 10
+"""The level from which images have the fields of a metadata.csv beside them."""
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -382,6 +384,20 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
         f"{what} is not available yet: this cluster is being upgraded, and some nodes may not know it. End the upgrade "
         "with 'distroml upgrade finish', or leave the field out.",
         field=unmet.field,
+    )
+
+
+def unreadable(level: int, format: str, settings: Container[str]) -> str:
+    """Why older nodes of a cluster at ``level`` could not read a dataset with such an index; empty if they can."""
+    if level < VALUES["parsing.format"].get(format, FIRST):
+        what, instead = f"of the format {format}", ""
+    elif level < _METADATA and "metadata" in settings:
+        what, instead = "with metadata", ", or leave the metadata out with --exclude"
+    else:
+        return ""
+    return (
+        f"A dataset {what} is not possible yet: this cluster is being upgraded, and some nodes may not read it. End the "
+        f"upgrade with 'distroml upgrade finish'{instead}."
     )
 
 

@@ -13,6 +13,7 @@ EXTRAS: Final = {
     "adlfs": "azure",
     "pyarrow": "data",
     "PIL": "data",
+    "soundfile": "data",
     "tokenizers": "data",
     "sklearn": "digits",
 }

@@ -51,7 +51,7 @@ async def of_team(client: AsyncClient) -> dict[str, Any]:
 async def of_datasets(client: AsyncClient, folder: Path) -> dict[str, Any]:
     """Each dataset's version, and the batches that its stored index gives of its files, wherever those lie now."""
     found = {}
-    for kind in FORMATS:
+    for kind in (one for one in FORMATS if (folder / DATA / one).exists()):  # some came later
         index = decode(await client.dataset_index(f"some-{kind}"))
         data = Dataset([Member(kind, index, DirectSupply(LocalStore(folder / DATA / kind)))])
         found[kind] = {

@@ -111,7 +111,7 @@ class Outage:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def outage() -> AsyncIterator[Outage]:
-    options = warm(nodes=2, slots=15, arguments=FLAGS, environ=CREDENTIALS)
+    options = warm(nodes=2, slots=17, arguments=FLAGS, environ=CREDENTIALS)
     with tempfile.TemporaryDirectory(prefix="dml-") as place, bucket_server() as bucket:
         async with (
             LocalCluster(Path(place) / "c", **options) as cluster,

@@ -26,6 +26,7 @@ _MODULES: Final = {
     "parquet": "pyarrow",
     "arrow": "pyarrow",
     "images": "PIL",
+    "audio": "soundfile",
 }
 """By scheme of a URL, and by format of a dataset."""
 _OWN_PYTHON: Final = re.compile(r"\s*(python3?|\S+\.py)(\s|\Z)")

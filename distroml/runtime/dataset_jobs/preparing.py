@@ -108,7 +108,8 @@ def _probed(source: Index, supply: Supply, expand: Expand) -> tuple[int, bool]:
     Returns:
         How many samples it was seen to drop at the beginning, and whether the first that it makes has images or bytes too.
     """
-    if not any("image" in one.type or "bytes" in one.type for one in source.summary.fields):
+    kinds = ("image", "audio", "bytes")
+    if not any(kind in one.type for one in source.summary.fields for kind in kinds):
         return 0, False
     first = _samples(source, supply, range(len(source.chunks)), lambda _: None, operator.getitem)
     dropped = 0

@@ -11,6 +11,7 @@ from distroml.errors import DatasetChanged
 from distroml.runtime.dataset_jobs.lots import cut_for_reading
 from distroml.runtime.dataset_jobs.patience import ahead
 from distroml.runtime.dataset_jobs.rank import Rank, Reached
+from distroml.runtime.datasets.formats import metadata
 from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.index import Index, Span
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -29,6 +30,11 @@ def verify(rank: Rank, store: DataStore, index: Index) -> None:
             "replaced": _replaced(store, index, lots[number], present, reached),
             "new": _new(index, present) if number == 0 else [],
         }
+        for span in metadata.sources_of(index) if number == 0 else ():
+            if span.file not in present:
+                found["missing"].append(span.file)
+            elif not _is_same(DirectSupply(store), span):
+                found["replaced"].append(span.file)
         for what, files in found.items():
             for name in files:
                 print(f"{what}: {name!r}")
@@ -46,19 +52,20 @@ def _replaced(
     replaced = {file for file in there if present[index.names[file]] != sizes[file]}
     names, done_bytes = {index.names[file] for file in replaced}, 0
 
-    def compared(span: Span) -> tuple[Span, bool]:
-        try:
-            supply.fetch(span)
-        except DatasetChanged:
-            return span, False
-        return span, True
-
     spans = (span for file in there if file not in replaced for span in _spans(index, file))
-    for span, is_same in ahead(compared, spans):
+    for span, is_same in ahead(lambda one: (one, _is_same(supply, one)), spans):
         if not is_same:
             names.add(span.file)
         reached(done_bytes := done_bytes + span.length)
     return sorted(names)
+
+
+def _is_same(supply: DirectSupply, span: Span) -> bool:
+    try:
+        supply.fetch(span)
+    except DatasetChanged:
+        return False
+    return True
 
 
 def _spans(index: Index, file: int) -> Iterator[Span]:

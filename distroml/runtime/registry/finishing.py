@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from distroml import levels
 from distroml.commands import AnyCommand, Outcome
 from distroml.commands.datasets import FailDatasetTask, FinishDatasetTask, Indexed
 from distroml.consensus.state import ClusterState
@@ -132,6 +133,10 @@ class Finisher:
         return FailDatasetTask(job_id=job.job_id, reason=reason[:MAX_REASON_CHARACTERS])
 
     async def _indexed(self, url: str, index: Index) -> Indexed:
+        if problem := levels.unreadable(
+            self._state().level, index.summary.format, index.summary.settings
+        ):
+            raise InvalidDataset(problem)
         digest, extent = await asyncio.to_thread(lambda: (index.digest, index.extent))
         return Indexed(
             url=url,

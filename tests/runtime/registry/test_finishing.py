@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from distroml import levels
 from distroml.commands import AnyCommand, Outcome
 from distroml.dataset_tasks import Order
 from distroml.datasets import Parsing
@@ -111,6 +113,21 @@ async def test_what_cannot_get_better_fails_the_task(rig: Rig, fault: Exception,
     await rig.round()
     assert (rig.task.status, rig.log.state.datasets) == ("failed", {})
     assert said in rig.task.reason
+
+
+@pytest.mark.parametrize("kind", ["audio", "npy", "images"])
+async def test_older_nodes_get_no_version_that_they_cannot_read(
+    rig: Rig, kind: str, tmp_path: Path
+) -> None:
+    place = write_dataset(kind, tmp_path / kind, samples=1, files=1)
+    if kind == "images":
+        (place / "metadata.csv").write_text("file_name,text\npart-00000/00000000.png,a\n")
+    rig.index = build_index(open_store(str(place)), Parsing())
+    assert not levels.unreadable(10, kind, rig.index.summary.settings)
+    rig.log.state = msgspec.structs.replace(rig.log.state, level=9)
+    await rig.round()
+    assert (rig.task.status, rig.log.state.datasets) == ("failed", {})
+    assert "distroml upgrade finish" in rig.task.reason
 
 
 async def test_patience_has_a_limit(rig: Rig) -> None:

@@ -16,7 +16,7 @@ from distroml.runtime.datasets.index import Field
 _SETTING: Final = "partitions"
 _OF_TABLES: Final = ("parquet", "arrow")
 """These add the fields while they make a sample, which is faster than ``added``."""
-_ONLY_IF_ASKED: Final = ("tokens", "images")
+_ONLY_IF_ASKED: Final = ("tokens", "images", "audio")
 """Their samples have fixed fields, and folders of images name classes."""
 _NULL: Final = "__HIVE_DEFAULT_PARTITION__"
 _INTEGER: Final = re.compile(r"-?[0-9]{1,18}")

@@ -17,6 +17,7 @@ import numpy as np
 from msgspec.msgpack import Decoder, Ext
 
 from distroml.datasets import Parsing
+from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets.formats import packed, pictures
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.interface import (
@@ -27,7 +28,7 @@ from distroml.runtime.datasets.formats.interface import (
     Scanned,
     Selection,
 )
-from distroml.runtime.datasets.formats.tally import Tally, Tape, scan_with
+from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, scan_with
 from distroml.runtime.datasets.index import PREPARED, Field
 from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
 
@@ -64,7 +65,14 @@ def _value(code: int, data: memoryview) -> Any:
     return (pictures.pixels_of if code == _IMAGE else array_of)(bytes(data))
 
 
-_decode: Final = Decoder(dict, ext_hook=_value).decode
+_DECODER: Final = Decoder(dict, ext_hook=_value)
+
+
+def _decode(record: memoryview) -> Sample:
+    try:
+        return _DECODER.decode(record)
+    except UNDECODABLE as error:
+        raise InvalidDataset(f"A prepared sample is damaged ({error}). Prepare it again.") from None
 
 
 class Samples:
@@ -117,19 +125,28 @@ def _walk(stream: BinaryIO, finds_types: bool, tally: Tally, size_bytes: int) ->
     types: dict[str, ValueType] = {}
     while end < size_bytes:
         begin = end + _LENGTH.size
-        end = begin + _LENGTH.unpack(tape.read(end, begin))[0]
+        end = begin + int.from_bytes(tape.read(end, begin), "little")
+        if end > size_bytes:
+            raise Broken("it is cut off")
         tally.keep([end - begin])
-        sample = msgspec.msgpack.decode(tape.read(begin, end)) if finds_types else {}
+        sample = _undecoded(tape.read(begin, end)) if finds_types else {}
         for name, value in sample.items():
             plain.setdefault(str(name), Seen()).see(value)
             if isinstance(value, Ext | bytes):
-                kind = "bytes" if isinstance(value, bytes) else _TYPES[value.code]
+                kind = "bytes" if isinstance(value, bytes) else _TYPES.get(value.code, "array")
                 types[str(name)] = joined(types.get(str(name), NULL), ValueType(kind))
         if end - tape.start >= tally.chunk_bytes or end == size_bytes:
             tape.cut(end, tally)
     tally.found.fields = _fields(
         {name: joined(types.get(name, NULL), one.value_type()) for name, one in plain.items()}
     )
+
+
+def _undecoded(record: bytes) -> dict[Any, Any]:
+    try:
+        return msgspec.msgpack.decode(record, type=dict)
+    except UNDECODABLE as error:
+        raise Broken(f"a sample is damaged ({error})") from None
 
 
 def _fields(types: dict[str, ValueType]) -> tuple[Field, ...]:

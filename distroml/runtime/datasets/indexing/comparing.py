@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import compression, csv_layout, csv_values, detection, tokens
+from distroml.runtime.datasets.formats import (
+    compression,
+    csv_layout,
+    csv_values,
+    detection,
+    npy,
+    tokens,
+)
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.tally import Broken
@@ -76,7 +83,7 @@ def look_ahead(
     if (
         count < 2
         or parsing.on_error == "skip"
-        or format not in ("csv", "tokens", "parquet", "arrow")
+        or format not in ("csv", "tokens", "npy", "parquet", "arrow")
     ):
         return
     picked = [files[at * (len(files) - 1) // (count - 1)] for at in range(count)]
@@ -99,6 +106,8 @@ def _fields_in(
     """The fields of a file by its first bytes, or Parquet's last; none where these do not tell for sure."""
     if format == "csv":
         return _columns_in(file.name, detection.unpacked_head(data), parsing)
+    if format == "npy":
+        return npy.fields_in(detection.unpacked_head(data))
     if format == "tokens":
         is_other = not data or compression.codec_of(data) or detection.problem_of(data, format)
         return () if is_other else tokens.fields_in(file.name, data, file.size_bytes, settings)

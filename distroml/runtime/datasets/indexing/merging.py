@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.fields import index_warnings
-from distroml.runtime.datasets.formats import partitions
+from distroml.runtime.datasets.formats import folders, partitions
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.index import (
     CHUNK_ROW,
@@ -61,6 +61,7 @@ def merge(plan: Plan, parts: Iterable[Part]) -> Index:
         raise InvalidDataset(_why_empty(plan, remarks))
     chunks = chunks[np.argsort(chunks["file"], kind="stable")]
     index = Index(_summary(plan, remarks), names, files, chunks, _in_order(files, notes.all))
+    index = folders.completed(index, plan.metadata)
     longest = tuple(_id_of(index, sample) for sample in remarks.longest)
     return replace(index, summary=msgspec.structs.replace(index.summary, longest=longest))
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import partitions, splits
+from distroml.runtime.datasets.formats import detection, partitions, splits
 from distroml.text.quantities import first_of
 
 _MOST_NAMED: Final = 3
@@ -54,7 +54,7 @@ def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[st
 
 def _beside_a_split(names: Sequence[str], format: str) -> list[str]:
     def is_named(name: str) -> bool:
-        if format == "images":  # which have classes such as bullet_train
+        if format in detection.OF_FOLDERS:  # which have classes such as bullet_train
             return any(map(splits.is_split, name.split("/")[:-1]))
         return bool(splits.word_of(name))
 
@@ -78,7 +78,8 @@ def check_complete(
     if parsing.missing_shards == "ignore":
         return []
     # An image is a sample, and no shard.
-    found = [] if format == "images" else [*_counted(names, listed), *_gaps(names, listed)]
+    has_shards = format not in detection.OF_FOLDERS
+    found = [*_counted(names, listed), *_gaps(names, listed)] if has_shards else []
     if unfinished := next(filter(_UNFINISHED.search, listed), ""):
         found.append(f"{unfinished} was left by a writer or a download that has not finished")
     if not found:

@@ -15,9 +15,11 @@ from distroml.runtime.datasets.formats import encodings, partitions, pictures
 from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
+from distroml.runtime.datasets.formats.metadata import Metadata
 from distroml.runtime.datasets.index import name_problem
 from distroml.runtime.datasets.indexing import cards, choosing, comparing, naming, split_files
 from distroml.runtime.datasets.indexing.choosing import some
+from distroml.runtime.datasets.indexing.describing import described
 from distroml.runtime.datasets.indexing.streams import once_back, read_range
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
@@ -49,11 +51,15 @@ class Plan(Struct, frozen=True, kw_only=True):
     settings: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
     """Such as which files were passed over."""
+    metadata: Metadata | None = None
+    """Of images or audio. The merge adds them, so no scan depends on them."""
 
     @property
     def digest(self) -> str:
         agreed = (self.format, self.files, self.settings)
-        return blake3(msgspec.msgpack.encode(agreed, order="deterministic")).hexdigest()
+        encoded = msgspec.msgpack.encode(agreed, order="deterministic")
+        sources = self.metadata.sources if self.metadata else ()
+        return blake3(b"".join([encoded, *(one.hash for one in sources)])).hexdigest()
 
 
 def plan(store: DataStore, parsing: Parsing) -> Plan:
@@ -79,11 +85,12 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
     manifests = choosing.manifests(listed, format.name)
     if of_split:
         manifests = split_files.own_manifests(manifests, choice.names)
-    selection = format.select(
+    beside = described(store, format, choice.names, listed, parsing)
+    selection = beside.selection or format.select(
         sorted({*choice.names, *manifests}), lambda name: _whole(store, name, by_name), parsing
     )
     files = [_checked(store, name, by_name) for name in sorted(set(selection.names))]
-    used = {*selection.names, *manifests}
+    used = {*selection.names, *manifests, *beside.told_of}
     names = [file.name for file in files]
     of_folders, about_folders = partitions.settings_of(names, format.name, parsing)
     warnings = [
@@ -93,6 +100,7 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
         *naming.check_complete(names, list(by_name), format.name, parsing),
         *choice.warnings,
         *selection.warnings,
+        *beside.warnings,
         *about_folders,
     ]
     if passed_over := [file for file in matching if file.name not in used]:
@@ -104,7 +112,13 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
         )
     settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
     comparing.look_ahead(store, files, format.name, settings, parsing)
-    return Plan(format=format.name, files=files, settings=settings, warnings=tuple(warnings))
+    return Plan(
+        format=format.name,
+        files=files,
+        settings=settings,
+        warnings=tuple(warnings),
+        metadata=beside.metadata,
+    )
 
 
 def _listed(store: DataStore) -> list[Listed]:

@@ -43,7 +43,7 @@ def write_dense(place: Path, format: str, files: int) -> Path:
     return place
 
 
-@pytest.mark.parametrize("format", [one for one in FORMATS if one != "images"])
+@pytest.mark.parametrize("format", [one for one in FORMATS if one not in ("images", "audio")])
 def test_samples_are_the_same_from_temporary_files(
     format: str, tmp_path: Path, monkeypatch: Any
 ) -> None:
