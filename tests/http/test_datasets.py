@@ -5,17 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from distroml import commands as c
+from distroml import levels
 from distroml.accounts import Role
 from distroml.commands.datasets import FinishDatasetTask
 from distroml.dataset_tasks import ORDER_VARIABLE
 from distroml.datasets import Parsing
+from distroml.http.writes import request_digest
 from distroml.runtime.datasets.index import decode
 from tests.builders import checkpoint
-from tests.consensus.dataset_commands import EXTENT, complete, indexed, register
+from tests.consensus.dataset_commands import EXTENT, complete, indexed, register, start
 from tests.http.callers import add_project, headers_of
 from tests.http.datasets import plant
 from tests.http.node import Api, MemoryNode, Reply
@@ -272,6 +275,48 @@ class TestJobs:
         assert "data-cache-bytes" in refused.json["detail"]
         node.reports["a"] = replace(seen, report=replace(seen.report, data_cache_bytes=2**30))
         assert pins(await post(api, "/api/jobs", {"dataset": "wiki"})) == [("wiki@1", 1.0)]
+
+
+async def test_a_registration_builds_on_the_newest_version_at_its_place(
+    api: Api, node: MemoryNode
+) -> None:
+    async def previous(**more: Any) -> str | None:
+        reply = await post(api, "/api/datasets", WIKI | more)
+        assert reply.status == 202, reply.json
+        version = node.state().dataset_tasks[reply.json["job_id"]].order.previous
+        return version.reference if version else None
+
+    for digest, place in (("1", "wiki"), ("2", "wiki"), ("3", "other")):
+        register(node.apply, indexed(digest=digest * 64, url=f"file:///data/{place}"))
+    assert await previous() == "wiki@2"
+    for more in ({"reread": True}, {"url": "/data/new"}, {"name": "code"}):
+        assert await previous(**more) is None
+    at_level(node, 9)
+    assert await previous() is None
+
+
+async def test_a_retry_of_a_registration_is_known_from_a_node_without_reread(
+    api: Api, node: MemoryNode
+) -> None:
+    hashed = msgspec.to_builtins(levels.sparing_parsing(Parsing()))
+    unset = dict.fromkeys(("project", "total_samples", "shard_size", "workers"))
+    order = (
+        "name",
+        "url",
+        "project",
+        "parsing",
+        "total_samples",
+        "shard_size",
+        "shuffle",
+        "workers",
+    )
+    wish = WIKI | unset | {"parsing": hashed, "shuffle": True}
+    body = msgspec.json.encode({name: wish[name] for name in order})
+    node.apply(
+        start("job-1", key="once", request_sha256=request_digest("POST /api/datasets", body))
+    )
+    assert (await post(api, "/api/datasets", WIKI, **KEY)).json["job_id"] == "job-1"
+    assert (await post(api, "/api/datasets", WIKI | {"reread": True}, **KEY)).status == 422
 
 
 async def test_newer_options_of_reading_wait_for_the_upgrade(api: Api, node: MemoryNode) -> None:

@@ -14,8 +14,8 @@ MARK = "TEST_DEATH_MARK"
 _store = Indexes.store
 
 
-async def _store_and_die(self: Indexes, index: Any) -> str:
-    tree = await _store(self, index)
+async def _store_and_die(self: Indexes, index: Any, scans: bytes = b"") -> str:
+    tree = await _store(self, index, scans)
     try:
         os.mkdir(os.environ[MARK])
     except FileExistsError:

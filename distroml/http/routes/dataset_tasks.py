@@ -7,7 +7,7 @@ import secrets
 from typing import Annotated, Final
 
 from aiohttp import web
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Raw, Struct, field, json
 from msgspec.structs import replace
 
 from distroml import levels
@@ -15,7 +15,7 @@ from distroml.accounts import Role
 from distroml.commands import Outcome
 from distroml.commands.datasets import StartDatasetTask
 from distroml.dataset_tasks import Order, Preparation, preparing, spec_of, verification
-from distroml.datasets import Parsing, name_problem
+from distroml.datasets import Parsing, name_problem, versions_of
 from distroml.errors import (
     CodeMissing,
     DataAway,
@@ -78,6 +78,10 @@ class Registration(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
         True
     )
     workers: _Workers | None = None
+    reread: Annotated[
+        bool,
+        Meta(description="read all files, also those that seem unchanged since the last version"),
+    ] = False
 
 
 class Verification(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -114,8 +118,9 @@ async def register(call: Call, query: Query) -> web.StreamResponse:
         shuffle=wish.shuffle,
     )
     check_place(call.caller, call.services.state(), order.project, order.url, "url")
-    # A retry is known by its hash, also at a node of an older version.
-    return await _started(call, order, replace(wish, parsing=levels.sparing_parsing(wish.parsing)))
+    if not wish.reread:
+        order = await _with_previous(call, order)
+    return await _started(call, order, _as_hashed(wish))
 
 
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
@@ -154,6 +159,30 @@ def _checked_name(name: str, where: str) -> str:
     if problem := name_problem(name):
         raise InvalidSpec(problem, field=where)
     return name
+
+
+def _as_hashed(wish: Registration) -> Registration:
+    """A retry is known by its hash, also at a node of an older version: what is newer and not set is left out."""
+    parsing: object = levels.sparing_parsing(wish.parsing)
+    if isinstance(parsing, dict):  # its keys would be sorted, as the fields of a struct are not
+        parsing = Raw(json.encode(parsing))
+    return replace(wish, parsing=parsing, reread=wish.reread or UNSET)
+
+
+async def _with_previous(call: Call, order: Order) -> Order:
+    """The order with the newest version of this name at this place, if all nodes can build on one."""
+    if call.services.state().level < levels.of_field(Order, "previous"):
+        return order
+    # It may have been committed at another node a moment ago.
+    await call.services.read_barrier(call.settings.write_timeout_s)
+    versions = versions_of(call.services.state().datasets, order.project, order.name)
+    here = (one for one in reversed(versions) if _is_same_place(one.url, order.url))
+    return replace(order, previous=next(here, None))
+
+
+def _is_same_place(url: str, other: str) -> bool:
+    """Each commit on a hub has a URL of its own, and the stamps there are hashes, which hold anywhere."""
+    return url == other or all(one.startswith("hf://") for one in (url, other))
 
 
 async def _answered_before(call: Call, wish: object) -> web.Response | None:

@@ -68,6 +68,10 @@ class Answerer:
                 version = rights.indexed_version_of(state, job, reference)
                 with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
                     yield Answer(), self._indexes.encoded(version)
+            case wire.PreviousScans():
+                version = rights.previous_of(state, job)
+                with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
+                    yield Answer(), self._indexes.scans(version)
             case wire.Fetch() as fetch:
                 yield from self._chunk(state, job, fetch)
             case question:
@@ -105,8 +109,8 @@ class Answerer:
         size_bytes = question.length if isinstance(question, wire.Read) else body.size_bytes
         with self._gate(job).passing(size_bytes), self._sources.counting_errors():
             match question:
-                case wire.List():
-                    files = store.list()
+                case wire.List(_, with_stamps):
+                    files = (file if with_stamps else file[:2] for file in store.list())
                     while page := list(islice(files, PAGE_FILES)):
                         yield Answer(more=True), msgspec.msgpack.encode(page)
                     yield Answer(), msgspec.msgpack.encode(())

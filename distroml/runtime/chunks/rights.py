@@ -51,6 +51,14 @@ def indexed_version_of(state: ClusterState, job: Job, reference: str) -> Dataset
         return found
 
 
+def previous_of(state: ClusterState, job: Job) -> DatasetVersion:
+    """The version that a registration builds on. It may have been removed since, and its index is kept."""
+    task = state.dataset_tasks.get(job.job_id)
+    if task is None or task.order.previous is None:
+        raise PermissionDenied(f"Job '{job.job_id}' builds on no version of a dataset.")
+    return task.order.previous
+
+
 def place_of(state: ClusterState, job: Job, url: str, *, writes: bool) -> StoreUrl:
     """The place in a bucket that a job may open with the node's credentials."""
     wanted, task = parse_data_url(url, "url"), state.dataset_tasks.get(job.job_id)

@@ -25,6 +25,7 @@ class Indexes(Protocol):
 
     async def index(self, version: DatasetVersion) -> Index: ...
     async def encoded(self, version: DatasetVersion) -> bytes: ...
+    async def scans(self, version: DatasetVersion) -> bytes: ...
 
 
 class NodeLoop:
@@ -80,3 +81,6 @@ class BlockingIndexes:
 
     def encoded(self, version: DatasetVersion) -> bytes:
         return self._loop.run(partial(self._indexes.encoded, version))
+
+    def scans(self, version: DatasetVersion) -> bytes:
+        return self._loop.run(partial(self._indexes.scans, version))

@@ -23,7 +23,10 @@ from distroml.runtime.datasets.reading.waits import patiently
 def carry_out(order: Order, rank: Rank, link: NodeLink) -> None:
     source, store = order.source, PatientStore(patiently(lambda: link.store(order.url)))
     if source is None:
-        index(rank, store, order.parsing)
+        scans = (
+            patiently(link.previous_scans, what="the previous version") if order.previous else b""
+        )
+        index(rank, store, order.parsing, scans)
         return
     contents = patiently(lambda: link.index(source), what=f"the index of {source.reference}")
     if order.kind == "verify":

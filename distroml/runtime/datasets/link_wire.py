@@ -51,6 +51,8 @@ class Fetch(_Message, frozen=True, tag=4):
 
 class List(_Message, frozen=True, tag=5):
     url: str
+    with_stamps: bool = False
+    """A process of an older version, which may outlive its node, cannot decode them."""
 
 
 class Read(_Message, frozen=True, tag=6):
@@ -71,7 +73,11 @@ class Lineage(_Message, frozen=True, tag=8):
     """What did the jobs train on from which this one has its weights?"""
 
 
-Question = Pinned | Resolve | IndexOf | Fetch | List | Read | Write | Lineage
+class PreviousScans(_Message, frozen=True, tag=9):
+    """What was found in the files of the version that the job's order names as the previous one?"""
+
+
+Question = Pinned | Resolve | IndexOf | Fetch | List | Read | Write | Lineage | PreviousScans
 
 
 class Asked(_Message, frozen=True):

@@ -84,6 +84,10 @@ class NodeLink:
     def index(self, version: DatasetVersion) -> Index:
         return decode(self.ask(wire.IndexOf(version.reference))[1])
 
+    def previous_scans(self) -> bytes:
+        """For a job that registers files; empty where none can be had."""
+        return self.ask(wire.PreviousScans())[1]
+
     def supply(self, version: DatasetVersion) -> Supply:
         """Buckets through the node; a directory is read by this process, as its own user."""
         if place_of(version.url).scheme == "file":
@@ -143,7 +147,7 @@ class _NodeStore:
     url: str
 
     def list(self) -> Iterator[Listed]:
-        for _, page in self.link.answers(wire.List(self.url)):
+        for _, page in self.link.answers(wire.List(self.url, with_stamps=True)):
             yield from msgspec.msgpack.decode(page, type=tuple[Listed, ...])
 
     def read(self, name: str, offset: int, length: int) -> Range:

@@ -50,7 +50,7 @@ class Finisher:
     Args:
         acts: whether it is this node's turn.
         outcome_of: what a completed job has found; raises as ``results.outcome_of``.
-        store: makes an index durable, and returns the name of its tree.
+        store: makes an index durable with the scans of its files, and returns the name of their tree.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Finisher:
         acts: Callable[[], bool],
         propose: Callable[[AnyCommand, float], Awaitable[Outcome]],
         outcome_of: Callable[[Job, Order], Awaitable[results.Outcome]],
-        store: Callable[[Index], Awaitable[str]],
+        store: Callable[[Index, bytes], Awaitable[str]],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._state, self._acts, self._propose = state, acts, propose
@@ -118,7 +118,7 @@ class Finisher:
         """Raises what another attempt may overcome."""
         try:
             found = await self._outcome_of(job, order)
-            indexed = None if found.index is None else await self._indexed(found.url, found.index)
+            indexed = None if found.index is None else await self._indexed(found, found.index)
             return FinishDatasetTask(job_id=job.job_id, indexed=indexed, notes=found.notes)
         except (InvalidDataset, FilesLost) as error:
             reason = error.detail
@@ -132,17 +132,19 @@ class Finisher:
             reason = f"What its job left cannot be read ({type(error).__name__}); the nodes' logs have more."
         return FailDatasetTask(job_id=job.job_id, reason=reason[:MAX_REASON_CHARACTERS])
 
-    async def _indexed(self, url: str, index: Index) -> Indexed:
+    async def _indexed(self, found: results.Outcome, index: Index) -> Indexed:
         if problem := levels.unreadable(
             self._state().level, index.summary.format, index.summary.settings
         ):
             raise InvalidDataset(problem)
+        # Nodes that know no previous version open only trees with a single file.
+        keeps_scans = self._state().level >= levels.of_field(Order, "previous")
         digest, extent = await asyncio.to_thread(lambda: (index.digest, index.extent))
         return Indexed(
-            url=url,
+            url=found.url,
             format=index.summary.format,
             digest=digest,
-            index=await self._store(index),
+            index=await self._store(index, found.scans if keeps_scans else b""),
             extent=extent,
             skipped=index.summary.skipped,
         )

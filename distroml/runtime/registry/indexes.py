@@ -1,4 +1,7 @@
-"""The indexes of datasets on one node: stored as trees of one blob, fetched from other nodes, and kept in memory."""
+"""The indexes of datasets on one node: stored as trees, fetched from other nodes, and kept in memory.
+
+Beside the index a tree may have the scans of its files, which only the registration of the next version needs.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 MAX_CACHED_BYTES: Final = 256 * 1024**2
 """Of decoded indexes. The one that was used last stays, however large it is."""
 _PATH: Final = "index"
+_SCANS_PATH: Final = "scans"
 _BYTES_PER_NAME: Final = 64
 _BYTES_PER_INDEX: Final = 16 * 1024
 
@@ -64,31 +68,7 @@ class Indexes:
     async def encoded(self, version: DatasetVersion) -> bytes:
         """The same as ``runtime.datasets.index.decode`` reads it."""
         try:
-            return await self._read(version)
-        except MissingBlob:  # it was damaged and has been dropped; another node may have it
-            return await self._read(version)
-
-    async def store(self, index: Index) -> str:
-        """Keep an index so that it survives this node, and return the name of its tree.
-
-        Raises:
-            Unavailable: no other node takes a copy.
-        """
-        blobs, directory = self._blobs, self._disk.blobs
-        data = await asyncio.to_thread(_encoded, index)
-        blob = await self._disk.run(directory.put_bytes, data)
-        tree = tree_of([Entry(path=_PATH, blob=blob, size_bytes=len(data))])
-        name = await self._disk.run(directory.put_tree, tree)
-        blobs.lease(name)
-        if blobs.voters == {blobs.node}:  # the log would be lost with this node anyway
-            await self._disk.run(directory.sync)
-        elif not (placed := await blobs.replicate(roots.index_root(name), None)).held:
-            raise Unavailable(f"No other node takes a copy of the index: {placed.why}")
-        return name
-
-    async def _read(self, version: DatasetVersion) -> bytes:
-        try:
-            [entry] = (await self._blobs.bring(version.index, None)).entries
+            return await self._read(version.index, _PATH)
         except FilesAway:
             raise FilesAway(
                 f"Node '{self._blobs.node}' cannot fetch the index of {version.reference}: no node that answers has a "
@@ -99,7 +79,47 @@ class Indexes:
                 f"No good copy of the index of {version.reference} is left on any node. 'distroml dataset add' with the "
                 "same files and options makes it again."
             ) from None
-        return await self._disk.run(lambda: b"".join(self._disk.blobs.chunks(entry.blob)))
+
+    async def scans(self, version: DatasetVersion) -> bytes:
+        """Empty where it has none, or they cannot be had now: the files themselves tell the same."""
+        try:
+            return await self._read(version.index, _SCANS_PATH)
+        except (FilesAway, FilesLost, MissingBlob):
+            return b""
+
+    async def store(self, index: Index, scans: bytes = b"") -> str:
+        """Keep an index so that it survives this node, and return the name of its tree.
+
+        Raises:
+            Unavailable: no other node takes a copy.
+        """
+        blobs, directory = self._blobs, self._disk.blobs
+        entries = []
+        for path, data in ((_PATH, await asyncio.to_thread(_encoded, index)), (_SCANS_PATH, scans)):
+            if data:
+                blob = await self._disk.run(directory.put_bytes, data)
+                entries.append(Entry(path=path, blob=blob, size_bytes=len(data)))
+        name = await self._disk.run(directory.put_tree, tree_of(entries))
+        blobs.lease(name)
+        if blobs.voters == {blobs.node}:  # the log would be lost with this node anyway
+            await self._disk.run(directory.sync)
+        elif not (placed := await blobs.replicate(roots.index_root(name), None)).held:
+            raise Unavailable(f"No other node takes a copy of the index: {placed.why}")
+        return name
+
+    async def _read(self, tree: str, path: str) -> bytes:
+        """One file of a tree; empty if it has no such."""
+        try:
+            return await self._read_once(tree, path)
+        except MissingBlob:  # it was damaged and has been dropped; another node may have it
+            return await self._read_once(tree, path)
+
+    async def _read_once(self, tree: str, path: str) -> bytes:
+        contents = await self._blobs.bring(tree, None, only=path)
+        blob = next((one.blob for one in contents.entries if one.path == path), None)
+        if blob is None:
+            return b""
+        return await self._disk.run(lambda: b"".join(self._disk.blobs.chunks(blob)))
 
 
 def _encoded(index: Index) -> bytes:

@@ -29,6 +29,8 @@ from distroml.runtime.datasets.index import MAX_INDEX_BYTES, Index
 from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import decode_part
 from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.indexing.reusing import joined
+from distroml.runtime.registry import reuse
 from distroml.runtime.registry.packing_notes import packing_notes
 from distroml.store_urls import parse_data_url
 from distroml.text.quantities import counted, first_of
@@ -38,6 +40,8 @@ MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
 MAX_NAMED = 10
 """Files of one kind in a sentence."""
 MAX_FINDINGS = 3
+MAX_SCANS_BYTES = 2**30
+"""Larger scans are not kept, and the next version reads all files."""
 
 _T = TypeVar("_T")
 
@@ -48,6 +52,8 @@ class Outcome:
     index: Index | None
     """None for ``verify``."""
     notes: tuple[str, ...]
+    scans: bytes = b""
+    """What is kept of each file for the next version."""
 
 
 async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
@@ -58,14 +64,17 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
         StoreError: its files cannot be brought here, as for ``Blobs.bring``.
     """
     found: dict[str, Entry] = {}
-    # No file of these is ever deleted, nor written again with other contents, so the order of the trees does not matter.
+    # No file of these is ever deleted, and one that is written again is as good, so the order of the trees does not matter.
     for name in job.folder.working_trees if job.folder else ():
         entries = (await blobs.bring(name, job)).entries
         found |= {one.path: one for one in entries if one.blob and one.path.startswith(RESULTS)}
+    scans = {path: found.pop(path) for path in list(found) if path.endswith(reuse.SCANS_SUFFIX)}
     if sum(one.size_bytes for one in found.values()) > MAX_INDEX_BYTES:
         raise InvalidDataset(
             "The index would be too large. Register the files in several parts, or with a larger --chunk-bytes."
         )
+    if sum(one.size_bytes for one in scans.values()) <= MAX_SCANS_BYTES:
+        found |= scans
     chunks = blobs.disk.blobs.chunks
     files = await blobs.disk.run(
         lambda: {path: b"".join(chunks(one.blob)) for path, one in found.items()}
@@ -119,7 +128,15 @@ def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
             f"The files have {counted(index.extent.samples, 'sample')}, and total_samples says "
             f"{order.total_samples:,}. Look whether files are missing, or correct the number."
         )
-    return Outcome(order.url, index, _bounded(notes))
+    if order.kind == "prepare":
+        return Outcome(order.url, index, _bounded(notes))
+    reused = reuse.told(order.previous, _tally(lots)) if order.previous else []
+    scans = joined(files[path] for path in sorted(files) if path.endswith(reuse.SCANS_SUFFIX))
+    return Outcome(order.url, index, (*reused, *_bounded(notes)), scans)
+
+
+def _tally(lots: Sequence[Lot]) -> Counter[str]:
+    return sum((Counter(lot.tally) for lot in lots), Counter[str]())
 
 
 def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
@@ -133,8 +150,7 @@ def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
 
 
 def _prepared(order: Order, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
-    tally = sum((Counter(lot.tally) for lot in lots), Counter[str]())
-    notes = []
+    tally, notes = _tally(lots), []
     if tally[DROPPED]:
         notes.append(
             f"The transform dropped {tally[DROPPED]:,} of {counted(tally[READ], 'sample')}."
@@ -175,6 +191,8 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
         if names
     ]
     advice = "Put them back, or register the files again as a new version."
+    if replaced:  # its stamp may not show it
+        advice = "Put them back, or register the files again as a new version, with --reread."
     raise DatasetChanged(
         " ".join([f"The files of {reference} in {order.url} have changed.", *told, advice, *beside])
     )

@@ -2,18 +2,21 @@
 
 import errno
 import os
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset, InvalidSpec
 from distroml.runtime.datasets.stores.confined import ConfinedStore
+from distroml.runtime.datasets.stores.local import stamp_of
 from distroml.runtime.datasets.stores.opening import open_store
 from distroml.store_urls import data_url, parse_data_url
 from tests.runtime.isolation.privileges import VISION_UID
 
 
 def listed(place):
-    return dict(open_store(place).list())
+    return {file.name: file.size_bytes for file in open_store(place).list()}
 
 
 def test_links_are_followed_and_what_is_no_file_is_passed_over(tmp_path):
@@ -54,8 +57,50 @@ def test_a_file_that_cannot_be_taken_is_named(tmp_path, name, target, said):
 def test_a_path_may_name_one_file(tmp_path):
     (path := tmp_path / "100% #1.csv").write_bytes(b"a,b")
     store = open_store(open_store(path).url)
-    assert dict(store.list()) == {path.name: 3}
+    assert listed(store.url) == {path.name: 3}
     assert store.read(path.name, 0, 9).data == b"a,b"
+
+
+def settled_stamp(place, name):
+    deadline_s = time.monotonic() + 30
+    while not (stamp := {one.name: one.stamp for one in open_store(place).list()}[name]):
+        assert time.monotonic() < deadline_s
+        time.sleep(0.02)
+    return stamp
+
+
+def test_a_stamp_changes_although_size_and_modification_time_are_kept(tmp_path):
+    for name in "ab":
+        (tmp_path / name).write_text(name)
+        os.utime(tmp_path / name, ns=(0, 0))
+    (link := tmp_path / "link").symlink_to("a")
+    stamps = [settled_stamp(tmp_path, "link")]
+    assert stamps == [settled_stamp(tmp_path / "a", "a")]
+    link.unlink()
+    link.symlink_to("b")
+    stamps.append(settled_stamp(tmp_path, "link"))
+    link.write_text("c")
+    os.utime(link, ns=(0, 0))
+    assert len({*stamps, settled_stamp(tmp_path, "link")}) == 3
+
+
+@pytest.mark.parametrize(
+    ("modified_s", "changed_s", "has_stamp"),
+    [
+        (99.5, 99.5, True),
+        (0, 99.99, False),
+        (100.5, 100.5, False),  # while the directory was listed
+        (98, 98, False),  # FAT counts in steps of two seconds
+        (90, 90, True),
+        (5000.5, 99.5, True),
+        (0, 0, False),
+    ],
+)
+def test_a_file_has_no_stamp_while_a_write_might_not_change_it(modified_s, changed_s, has_stamp):
+    found = SimpleNamespace(
+        st_mtime_ns=int(modified_s * 10**9), st_ctime_ns=int(changed_s * 10**9), st_ino=7
+    )
+    assert bool(stamp_of(found, 100 * 10**9, 101 * 10**9)) == has_stamp
 
 
 def test_a_path_that_a_node_lacks_is_said_with_its_name(tmp_path):

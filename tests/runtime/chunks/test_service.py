@@ -186,7 +186,8 @@ async def test_a_job_opens_only_the_place_of_its_order(world, data, proxy, monke
     ]
     if kind == "prepare":
         await to_thread(store.write, "made", large)
-        assert await to_thread(lambda: dict(store.list())) == {FILE: 8000, "made": len(large)}
+        listed = await to_thread(lambda: sorted(file[:2] for file in store.list()))
+        assert listed == [("made", len(large)), (FILE, 8000)]
     else:
         refused.append(lambda: store.write("made", large))
     if kind is None:

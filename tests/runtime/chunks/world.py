@@ -165,3 +165,6 @@ class World:
 
     async def encoded(self, version: DatasetVersion) -> bytes:
         return encode(self._indexes[version.index])
+
+    async def scans(self, version: DatasetVersion) -> bytes:
+        return f"scans of {version.reference}".encode()

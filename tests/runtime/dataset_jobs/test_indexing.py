@@ -71,7 +71,7 @@ def test_a_restart_on_other_ranks_reads_only_what_is_left_of_the_first_listing(
     outcome = run(ORDER, [node] * 3, lambda rank: index(rank, Watched(data, read.append), PARSING))
     assert outcome.index is not None
     assert outcome.index.digest == expected
-    assert "part-00030.jsonl" < min(read) <= "part-00040.jsonl"
+    assert "part-00030.jsonl" < min(filter(None, read)) <= "part-00040.jsonl"
 
 
 def test_a_store_that_is_away_costs_only_time(data: Path, tmp_path: Path) -> None:

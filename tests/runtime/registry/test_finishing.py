@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from distroml import levels
 from distroml.commands import AnyCommand, Outcome
@@ -33,6 +34,7 @@ class Rig:
         self.index = build_index(open_store(str(write_dataset("jsonl", directory))), Parsing())
         self.log, self.now_s, self.acts = Log(), 0.0, True
         self.faults: dict[str, Exception] = {}
+        self.scans: bytes | None = None
         self.log.ok(node("a"))
         self.add("job-1")
         self.finisher = Finisher(
@@ -63,10 +65,11 @@ class Rig:
 
     async def _outcome_of(self, job: Job, order: Order) -> results.Outcome:
         self._step("read")
-        return results.Outcome(URL, self.index, ("a note",))
+        return results.Outcome(URL, self.index, ("a note",), b"scans")
 
-    async def _store(self, index: Index) -> str:
+    async def _store(self, index: Index, scans: bytes) -> str:
         self._step("store")
+        self.scans = scans
         return "1" * 64
 
     async def _propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
@@ -159,3 +162,13 @@ def test_a_leader_without_slots_leaves_it_to_a_node_that_has_some() -> None:
         log.ok(node(name))
     log.ok(drain("b"))
     assert [finisher_of(log.state.nodes, one) for one in ("a", "d", None)] == ["c", "d", None]
+
+
+@pytest.mark.parametrize(("level", "kept"), [(9, b""), (10, b"scans")])
+async def test_scans_are_kept_once_all_nodes_can_open_their_tree(
+    tmp_path: Path, level: int, kept: bytes
+) -> None:
+    rig = Rig(tmp_path)
+    rig.log.state = replace(rig.log.state, level=level)
+    await rig.round()
+    assert (rig.task.status, rig.scans) == ("done", kept)

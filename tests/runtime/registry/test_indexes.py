@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from distroml.dataset_tasks import Order
 from distroml.datasets import DatasetVersion, Parsing, PinnedDataset, Shelf
 from distroml.errors import FilesAway, FilesLost, Unavailable
+from distroml.model.dataset_tasks import DatasetTask
 from distroml.runtime.blobs.garbage import GRACE_S
 from distroml.runtime.blobs.roots import LEASE_S
 from distroml.runtime.datasets.index import Index, encode
@@ -36,7 +38,7 @@ def index_of(directory: Path, samples: int) -> Index:
     return build_index(open_store(str(write_dataset("jsonl", directory, samples))), Parsing())
 
 
-async def registered(world: BlobWorld, index: Index) -> DatasetVersion:
+async def registered(world: BlobWorld, index: Index, scans: bytes = b"") -> DatasetVersion:
     version = DatasetVersion(
         project="default",
         name="wiki",
@@ -44,7 +46,7 @@ async def registered(world: BlobWorld, index: Index) -> DatasetVersion:
         url="file:///wiki",
         format="jsonl",
         digest=index.digest,
-        index=await Indexes(world.blobs["a"]).store(index),
+        index=await Indexes(world.blobs["a"]).store(index, scans),
         extent=index.extent,
     )
     world.state = replace(world.state, datasets={"default": Shelf(versions={"wiki": (version,)})})
@@ -102,6 +104,35 @@ async def test_it_stays_while_it_is_registered_or_pinned(world: BlobWorld, index
     world.change(datasets=())
     await world.collect(GRACE_S)
     assert world.having(encode(index)) == ""
+
+
+async def test_scans_are_fetched_only_when_asked_for_and_their_loss_harms_no_index(
+    world: BlobWorld, index: Index
+) -> None:
+    version = await registered(world, index, b"scans")
+    other = without_copy(world, index)
+    indexes = Indexes(world.blobs[other])
+    assert await indexes.encoded(version) == encode(index)
+    assert other not in world.having(b"scans")
+    assert await indexes.scans(version) == b"scans"
+    for name in "abcd":
+        world.damage(name, b"scans")
+    assert await indexes.scans(version) == b""
+    assert await indexes.encoded(version) == encode(index)
+    assert await indexes.scans(await registered(world, index)) == b""
+
+
+async def test_scans_stay_while_a_registration_builds_on_their_removed_version(
+    world: BlobWorld, index: Index
+) -> None:
+    version = await registered(world, index, b"scans")
+    order = Order(kind="index", project="default", name="wiki", url=version.url, previous=version)
+    tasks = {"job-9": DatasetTask(job_id="job-9", order=order, created_at=0.0)}
+    world.now_s += LEASE_S
+    for running, copies in ((tasks, 3), ({}, 0)):
+        world.state = replace(world.state, datasets={}, dataset_tasks=running)
+        await world.collect(GRACE_S)
+        assert len(world.having(b"scans")) == copies
 
 
 async def test_memory_is_bounded(world: BlobWorld, index: Index, tmp_path: Path) -> None:

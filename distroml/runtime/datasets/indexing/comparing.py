@@ -6,7 +6,7 @@ Only what the merge would refuse as well is refused here.
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
@@ -72,21 +72,26 @@ def look_ahead(
     format: str,
     settings: dict[str, Any],
     parsing: Parsing,
+    is_known: Callable[[Listed], bool],
 ) -> None:
     """Compare what some files, spread evenly from the first to the last, say of their fields.
 
     Not where broken files are left out, since only its scan shows whether a file counts.
+
+    Args:
+        is_known: whether an earlier version has the file. Those fit each other, so the first stands for all.
     """
+    if parsing.on_error == "skip" or format not in ("csv", "tokens", "npy", "parquet", "arrow"):
+        return
+    known = [file for file in files if is_known(file)]
+    files = sorted(set(files).difference(known)) if known else files
     count = min(
         MAX_LOOKS, len(files), sum(one.size_bytes for one in files) // (_SHARE * HEAD_BYTES)
     )
-    if (
-        count < 2
-        or parsing.on_error == "skip"
-        or format not in ("csv", "tokens", "npy", "parquet", "arrow")
-    ):
+    if count < 2:
         return
     picked = [files[at * (len(files) - 1) // (count - 1)] for at in range(count)]
+    picked = sorted(picked + known[:1])
 
     def look(file: Listed) -> tuple[str, _Fields]:
         offset = max(file.size_bytes - HEAD_BYTES, 0) if format == "parquet" else 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -18,6 +18,9 @@ from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.interface import Scanned
 from distroml.runtime.datasets.index import Field, Finding
 from distroml.runtime.datasets.stores.interface import Listed
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.indexing.planning import Plan
 
 
 class Long(Struct, frozen=True, gc=False, array_like=True):
@@ -95,7 +98,7 @@ class Notes:
 
 
 def part_of(found: Iterable[tuple[Listed, Scanned]]) -> Part:
-    """The part of these files, which come in the order of their names."""
+    """The part of these files, which come in the order of their names. ``reusing`` keeps what this takes of a scan."""
     names: list[str] = []
     files, chunks = bytearray(), bytearray()
     notes, remarks = Notes(), Remarks()
@@ -150,6 +153,12 @@ def encode_part(part: Part) -> bytes:
         remarks=part.remarks,
     )
     return zstandard.compress(msgspec.msgpack.encode(packed, order="deterministic"))
+
+
+def encode_plan(plan: Plan) -> bytes:
+    """Without stamps, in which nodes may differ. A node of an older version could not decode them either."""
+    files = [(file.name, file.size_bytes) for file in plan.files]
+    return msgspec.msgpack.encode(msgspec.structs.asdict(plan) | {"files": files})
 
 
 def decode_part(data: bytes) -> Part:

@@ -11,6 +11,7 @@ import os
 import secrets
 import socket
 import stat
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -23,6 +24,10 @@ from distroml.store_urls import StoreUrl, data_url
 
 READING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
 """A pipe that has taken a file's place must not make ``open`` wait."""
+
+FINE_TICK_NS = 50_000_000
+COARSE_TICK_NS = 3_000_000_000
+"""Longer than a file system's clock stands still, where it has parts of seconds, and where not."""
 
 _FOR_GOOD = {
     **dict.fromkeys(
@@ -53,6 +58,7 @@ class LocalStore:
         self.url = data_url(StoreUrl("file", str(self._root)))
 
     def list(self) -> Iterator[Listed]:
+        began_ns = time.time_ns()
         try:
             found = self._root.stat()
         except (FileNotFoundError, NotADirectoryError):
@@ -60,7 +66,7 @@ class LocalStore:
         except OSError as error:
             raise self._failed("list", "", error) from None
         if stat.S_ISREG(found.st_mode):
-            yield Listed(self._root.name, found.st_size)
+            yield Listed(self._root.name, found.st_size, stamp_of(found, began_ns, time.time_ns()))
             return
         folders: list[_Folder] = [("", frozenset({(found.st_dev, found.st_ino)}))]
         while folders:
@@ -68,7 +74,8 @@ class LocalStore:
             for name, found in self._entries(prefix):
                 identity = (found.st_dev, found.st_ino)
                 if stat.S_ISREG(found.st_mode):
-                    yield Listed(self._spelt(name), found.st_size)
+                    stamp = stamp_of(found, began_ns, time.time_ns())
+                    yield Listed(self._spelt(name), found.st_size, stamp)
                 elif stat.S_ISDIR(found.st_mode) and identity not in above:
                     folders.append((f"{name}/", above | {identity}))
 
@@ -160,6 +167,20 @@ class LocalStore:
         said = f"Cannot {action} {what}{self._where}: {error.strerror}."
         advice = _FOR_GOOD.get(error.errno or 0)
         return InvalidDataset(f"{said} {advice}") if advice else DataAway(said)
+
+
+def stamp_of(found: os.stat_result, began_ns: int, now_ns: int) -> str:
+    """The stamp of a file that was looked at between these two times.
+
+    No program can set the time of the last change back, as it can that of the last modification. The inode tells apart files
+    that were written at once and have changed places. A file that was written just now has no stamp: within the same tick of
+    the clock it could be written again, after it was read, and keep its times.
+    """
+    times = (found.st_mtime_ns, found.st_ctime_ns)
+    tick_ns = FINE_TICK_NS if found.st_ctime_ns % 10**9 else COARSE_TICK_NS
+    if not any(times) or any(began_ns - tick_ns < one < now_ns + tick_ns for one in times):
+        return ""
+    return f"{found.st_mtime_ns}-{found.st_ctime_ns}-{found.st_ino}"
 
 
 def _write_durably(path: Path, data: bytes) -> None:

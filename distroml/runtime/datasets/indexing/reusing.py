@@ -1,0 +1,245 @@
+"""What the scan found in each file is kept with a version, so that the next one need not read that file again.
+
+A scan follows from a file's name and contents, the options, the plan's settings and the code that scans. It is reused only
+where all of these are the same; the file's size and stamp stand for its contents. Scans are kept in **sections**, one for each
+lot, of which a rank unpacks only those with its own files. They are a cache: what cannot be decoded counts as absent.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from functools import cache, lru_cache
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
+import numpy as np
+import zstandard
+from blake3 import blake3
+from msgspec import Struct
+
+import distroml
+from distroml.datasets import Parsing
+from distroml.errors import UNDECODABLE
+from distroml.runtime.datasets import index
+from distroml.runtime.datasets.formats import detection
+from distroml.runtime.datasets.formats.interface import Cut, Scanned
+from distroml.runtime.datasets.formats.known import format_named
+from distroml.runtime.datasets.index import Field, Finding
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.stores.interface import Listed
+
+Why = Literal["new", "changed", "unstamped", "options", "settings", "code", "unkept"]
+"""Why a file is read."""
+
+MAX_STAMPS = 16
+"""Of one file. Where each node has its own copy of a directory, each has its own stamps."""
+
+_KEY_BYTES: Final = 12
+_CHOOSING_FILES: Final = ("include", "exclude", "missing_shards", "split", "subset")
+"""Options that no scan looks at. Any other, also a future one, counts."""
+_NOT_SCANNING: Final = ("previews", "reading", "stores")
+"""Packages beside this one whose code no scan depends on."""
+_DECODING_LIBRARIES: Final = ("pyarrow", "pillow", "soundfile")
+
+
+class _Scan(Struct, frozen=True, array_like=True):
+    """What ``parts.part_of`` takes of a ``Scanned``, but for the fields, which most files share."""
+
+    cuts: list[Cut]
+    shared: Cut | None
+    note: dict[str, Any]
+    longest: list[tuple[int, int]]
+    skipped: int
+    findings: list[Finding]
+    warnings: list[str]
+    image_losses: set[str]
+
+
+class _File(Struct, frozen=True, gc=False, array_like=True):
+    stamps: tuple[bytes, ...]
+    """Hashes of those with which it gave this scan, the newest first."""
+    settings: bytes
+    schema: int
+    scanned: bytes
+
+
+class _Files(Struct, frozen=True):
+    format: int
+    schemas: list[tuple[Field, ...]]
+    by_name: dict[str, _File]
+
+
+class _Section(Struct, frozen=True):
+    first: str
+    last: str
+    code: bytes
+    options: bytes
+    libraries: bytes
+    files: bytes
+
+
+class _Kept(NamedTuple):
+    file: _File
+    fields: tuple[Field, ...]
+
+
+class EarlierScans:
+    """Those of one version, as far as they hold for these options.
+
+    Args:
+        data: a list of sections; empty where there are none.
+    """
+
+    def __init__(self, data: bytes, parsing: Parsing) -> None:
+        given = msgspec.structs.asdict(parsing)
+        self._options = _key({name: given[name] for name in given if name not in _CHOOSING_FILES})
+        self._sections = _sections_in(data)
+        self._unpacked = lru_cache(2)(self._unpack)  # files are asked for in order
+
+    def is_unchanged(self, file: Listed) -> bool:
+        """Whether it is likely to be reused; that can be told before there is a plan."""
+        kept = self._kept(file.name)
+        return isinstance(kept, _Kept) and _has_stamp(kept.file, file)
+
+    def of(self, plan: Plan, files: Iterable[Listed]) -> dict[str, Scanned | Why]:
+        """By the name of each file: what a scan would find, or why that is not known."""
+        settings = _SettingsKeys(plan)
+        return {file.name: self._of(plan.format, file, settings) for file in files}
+
+    def section(self, plan: Plan, found: Iterable[tuple[Listed, Scanned]]) -> bytes:
+        """What is kept of these files for the next version."""
+        settings, files = _SettingsKeys(plan), dict[str, _File]()
+        schemas: dict[tuple[Field, ...], int] = {}
+        for file, scanned in found:
+            encoded = _encoded(_Scan(*(getattr(scanned, name) for name in _Scan.__struct_fields__)))
+            stamps = [_stamp_key(file)] if file.stamp else []
+            kept = self._kept(file.name, plan.format)
+            if isinstance(kept, _Kept) and (kept.file.settings, kept.file.scanned, kept.fields) == (
+                settings.of(file.name),
+                encoded,
+                scanned.fields,
+            ):
+                stamps += kept.file.stamps
+            files[file.name] = _File(
+                tuple(dict.fromkeys(stamps))[:MAX_STAMPS],
+                settings.of(file.name),
+                schemas.setdefault(scanned.fields, len(schemas)),
+                encoded,
+            )
+        packed = zstandard.compress(_encoded(_Files(index.FORMAT, list(schemas), files)))
+        libraries = _libraries_key(plan.format)
+        return _encoded(
+            _Section(min(files), max(files), _code_key(), self._options, libraries, packed)
+        )
+
+    def _of(self, format: str, file: Listed, settings: _SettingsKeys) -> Scanned | Why:
+        kept = self._kept(file.name, format)
+        if not isinstance(kept, _Kept):
+            return kept
+        if not file.stamp or not kept.file.stamps:
+            return "unstamped"
+        if not _has_stamp(kept.file, file):
+            return "changed"
+        if kept.file.settings != settings.of(file.name):
+            return "settings"
+        try:
+            scan = msgspec.msgpack.decode(kept.file.scanned, type=_Scan)
+        except UNDECODABLE:
+            return "unkept"
+        return Scanned(fields=kept.fields, **msgspec.structs.asdict(scan))
+
+    def _kept(self, name: str, format: str = "") -> _Kept | Why:
+        if not self._sections:
+            return "unkept"
+        place = bisect_left(self._sections, name, key=lambda one: one.last)
+        if place == len(self._sections) or name < (section := self._sections[place]).first:
+            return "new"
+        if section.code != _code_key():
+            return "code"
+        if section.options != self._options:
+            return "options"
+        if (files := self._unpacked(place)) is None:
+            return "unkept"
+        if (file := files.by_name.get(name)) is None:
+            return "new"
+        if format and section.libraries != _libraries_key(format):
+            return "code"
+        return _Kept(file, files.schemas[file.schema])
+
+    def _unpack(self, place: int) -> _Files | None:
+        try:
+            files = index.unpack(self._sections[place].files, _Files)
+        except UNDECODABLE:
+            return None
+        is_whole = all(0 <= one.schema < len(files.schemas) for one in files.by_name.values())
+        return files if is_whole else None
+
+
+def joined(sections: Iterable[bytes]) -> bytes:
+    """The sections of all lots, as ``EarlierScans`` takes them."""
+    return msgspec.msgpack.encode(list(sections))
+
+
+def _sections_in(data: bytes) -> list[_Section]:
+    try:
+        encoded = msgspec.msgpack.decode(data, type=list[bytes])
+        sections = [msgspec.msgpack.decode(one, type=_Section) for one in encoded]
+    except UNDECODABLE:
+        return []
+    return sorted(sections, key=lambda one: one.last)
+
+
+class _SettingsKeys:
+    """Hashes of the settings that the scan of each file depends on: all, unless the format has ``settings_for``."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._narrowed = getattr(format_named(plan.format), "settings_for", None)
+        self._of_all = b"" if self._narrowed else _key((plan.format, plan.settings))
+
+    def of(self, name: str) -> bytes:
+        if self._narrowed is None:
+            return self._of_all
+        return _key((self._plan.format, self._narrowed(name, self._plan.settings)))
+
+
+def _has_stamp(kept: _File, file: Listed) -> bool:
+    return _stamp_key(file) in kept.stamps
+
+
+def _stamp_key(file: Listed) -> bytes:
+    return _key((file.size_bytes, file.stamp))
+
+
+@cache
+def _code_key() -> bytes:
+    """Of the source itself: a number that has to be raised by hand would be forgotten."""
+    package = Path(__file__).parent.parent
+    paths = [
+        path for path in sorted(package.rglob("*.py")) if path.parent.name not in _NOT_SCANNING
+    ]
+    return _key([distroml.__version__, *(path.read_bytes() for path in paths)])
+
+
+@cache
+def _libraries_key(format: str) -> bytes:
+    """Another release may decode what this one refuses, or call a type otherwise."""
+    names = () if format in detection.OF_LINES else _DECODING_LIBRARIES
+    return _key([[one.version for one in metadata.distributions(name=name)] for name in names])
+
+
+def _key(value: object) -> bytes:
+    return blake3(_encoded(value)).digest(_KEY_BYTES)
+
+
+def _encoded(value: object) -> bytes:
+    return msgspec.msgpack.encode(value, enc_hook=_plain, order="deterministic")
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, np.generic):
+        return value.item()
+    raise NotImplementedError(f"a scan cannot keep a {type(value).__name__}")
