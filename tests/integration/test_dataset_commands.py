@@ -268,7 +268,10 @@ def test_a_registration_outlasts_ctrl_c_a_store_that_is_away_and_a_lost_node(
         left = finish(adding)
         assert (left.code, f"'distroml cancel {job_id}'" in left.err) == (130, True)
 
-        until(client, job_id, lambda _: len(client.files(job_id)["files"]) == 5, "four lots")
+        def lots() -> int:
+            return sum(one["path"].endswith(".lot") for one in client.files(job_id)["files"])
+
+        until(client, job_id, lambda _: lots() == 4, "four lots")
         cluster.nodes[
             next(one["node"] for one in job["workers"] if one["data_problem"])
         ].power_off()
