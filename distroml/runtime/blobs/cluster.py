@@ -109,9 +109,9 @@ class Blobs:
         """Fetch a job's tree without its blobs; raises as ``bring``."""
         return await self.fetcher.tree(tree, self.fetcher.search(tree, job))
 
-    async def bring(self, tree: str, job: Job | None) -> Tree:
-        """Fetch a job's tree with all of its blobs. What is here already is verified by whoever
-        reads it.
+    async def bring(self, tree: str, job: Job | None, only: str | None = None) -> Tree:
+        """Fetch a job's tree with all of its blobs, or ``only`` that of one path. What is here already is verified by
+        whoever reads it.
 
         Raises:
             FilesLost: no good copy of something is left.
@@ -119,11 +119,11 @@ class Blobs:
             StoreError: this node's disk failed.
         """
         try:
-            return await self.fetcher.whole(tree, self.fetcher.search(tree, job))
+            return await self.fetcher.whole(tree, self.fetcher.search(tree, job), only)
         except FilesAway:
             if (voter := await self._through_voter(tree)) is None:
                 raise
-        return await self.fetcher.whole(tree, self.fetcher.search(tree, job, voter))
+        return await self.fetcher.whole(tree, self.fetcher.search(tree, job, voter), only)
 
     async def spread(self, tree: str, job: Job) -> None:
         """Make a tree of a job's folder durable, so that it can be committed; raises as ``bring``, and for the store.

@@ -53,14 +53,17 @@ class Fetcher:
             store=store,
         )
 
-    async def whole(self, name: str, search: Search) -> Tree:
-        """Fetch a tree with all of its blobs, and claim them. What is here already is not read
-        again."""
+    async def whole(self, name: str, search: Search, only: str | None = None) -> Tree:
+        """Fetch a tree with all of its blobs, or ``only`` that of one path, and claim them. What is here already is not
+        read again."""
         # A second caller finds it already here.
         async with self._turns.setdefault(name, asyncio.Lock()):
             tree = await self.tree(name, search)
             own = {name: await self._disk.run(self._disk.blobs.size, name) or 0}
-            if missing := await self._disk.claim(own | tree.blobs):
+            wanted = (
+                trees.tree_of(one for one in tree.entries if one.path == only) if only else tree
+            )
+            if missing := await self._disk.claim(own | wanted.blobs):
                 await self.blobs(tree, missing, search)
             return tree
 

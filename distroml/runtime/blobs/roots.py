@@ -48,7 +48,9 @@ def indexes_of(state: ClusterState) -> list[str]:
     registered = (one for shelf in state.datasets.values() for one in shelf.all_versions())
     pinned = (one.dataset for job in state.jobs.values() for one in job.datasets)
     earlier = (one for job in state.jobs.values() for versions in job.lineage for one in versions)
-    return list(dict.fromkeys(one.index for one in chain(registered, pinned, earlier)))
+    running = (task.order for task in state.dataset_tasks.values() if task.is_running)
+    previous = (order.previous for order in running if order.previous)
+    return list(dict.fromkeys(one.index for one in chain(registered, pinned, earlier, previous)))
 
 
 def code_of(job: Job) -> tuple[str, ...]:

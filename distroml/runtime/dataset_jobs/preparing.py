@@ -15,8 +15,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
 from distroml.dataset_tasks import DROPPED, READ, Lot, Order, Preparation, key_of
 from distroml.errors import DatasetChanged, InvalidDataset
 from distroml.runtime.dataset_jobs.documents import TextPacker
@@ -36,7 +34,7 @@ from distroml.runtime.dataset_jobs.transforming import Expand, expander
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows, Sample
 from distroml.runtime.datasets.index import Index, Span
-from distroml.runtime.datasets.indexing.parts import encode_part
+from distroml.runtime.datasets.indexing.parts import encode_part, encode_plan
 from distroml.runtime.datasets.indexing.scanning import scan
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range, Supply
@@ -82,7 +80,7 @@ def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: 
             in_memory = _InMemory({name: data, **packer.beside}, target.url)
             planned = packer.planned(in_memory)
             parts.append(encode_part(scan(in_memory, planned, planned.files, packer.parsing)))
-            plans.append(msgspec.msgpack.encode(planned))
+            plans.append(encode_plan(planned))
             for path, contents in in_memory.files.items():
                 target.write(path, contents)
         return Lot(

@@ -122,7 +122,7 @@ def test_a_key_of_a_bucket_that_is_no_plain_path_is_refused(tmp_path: Path) -> N
     with pytest.raises(InvalidDataset, match=r"'x//b\.jsonl' .* is no plain path"):
         plan(Bucket(tmp_path), Parsing(format="jsonl"))
     planned = plan(Bucket(tmp_path), Parsing(format="jsonl", exclude=("b.*",)))
-    assert (planned.files, planned.warnings) == ([("a.jsonl", 1)], ())
+    assert (planned.files, planned.warnings) == ([Listed("a.jsonl", 1)], ())
 
 
 # --- wrong extensions -----------------------------------------------------------------------------------------

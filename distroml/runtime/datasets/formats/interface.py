@@ -137,7 +137,11 @@ class Joined:
 
 
 class Format(Protocol):
-    """Each method raises ``InvalidDataset`` for what it cannot read, with file, place and what to do."""
+    """Each method raises ``InvalidDataset`` for what it cannot read, with file, place and what to do.
+
+    A new version scans all files again if its settings differ. A format whose settings grow with its files therefore also has
+    ``settings_for(name, settings)``, which gives all of them that the scan of this one file depends on.
+    """
 
     name: str
     options: tuple[str, ...]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
@@ -56,13 +57,16 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     @property
     def digest(self) -> str:
-        agreed = (self.format, self.files, self.settings)
+        # Not of the stamps: each node may have its own copy of a directory.
+        agreed = (self.format, [file[:2] for file in self.files], self.settings)
         encoded = msgspec.msgpack.encode(agreed, order="deterministic")
         sources = self.metadata.sources if self.metadata else ()
         return blake3(b"".join([encoded, *(one.hash for one in sources)])).hexdigest()
 
 
-def plan(store: DataStore, parsing: Parsing) -> Plan:
+def plan(
+    store: DataStore, parsing: Parsing, is_known: Callable[[Listed], bool] = lambda file: False
+) -> Plan:
     """List a store and choose. Raises ``InvalidDataset`` where it has nothing that can be read as ``parsing`` says."""
     listed = _listed(store)
     matching = choosing.matching(listed, parsing)
@@ -111,7 +115,7 @@ def plan(store: DataStore, parsing: Parsing) -> Plan:
             "count twice; leave it out with --exclude."
         )
     settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
-    comparing.look_ahead(store, files, format.name, settings, parsing)
+    comparing.look_ahead(store, files, format.name, settings, parsing, is_known)
     return Plan(
         format=format.name,
         files=files,

@@ -60,6 +60,13 @@ def scan(
     parsing: Parsing,
     progress: Progress = lambda files, size_bytes: None,
 ) -> Part:
+    """The part of some of a plan's files; raises as ``scan_each``."""
+    return part_of(scan_each(store, plan, files, parsing, progress))
+
+
+def scan_each(
+    store: DataStore, plan: Plan, files: Sequence[Listed], parsing: Parsing, progress: Progress
+) -> Iterator[tuple[Listed, Scanned]]:
     """Scan some of a plan's files.
 
     Raises:
@@ -82,7 +89,7 @@ def scan(
             return _Flight(run, found, stored.ahead_bytes, stored)
 
         try:
-            return part_of(_in_order(_runs(sorted(files)), begin, progress))
+            yield from _in_order(_runs(sorted(files)), begin, progress)
         finally:
             given_up.set()
             scanner.shutdown(cancel_futures=True)
