@@ -36,6 +36,8 @@ class ValueType(Struct, frozen=True, omit_defaults=True):
     """It has integers that int64 cannot hold, at any depth."""
     is_empty: bool = False
     """It has only nulls."""
+    is_cast: bool = False
+    """It was asked for, so batches have it too."""
 
     def __str__(self) -> str:
         if self.name == STRUCT:
@@ -73,7 +75,8 @@ def joined(one: ValueType, other: ValueType, *, is_strict: bool = False) -> Valu
     is_large, names = one.is_large or other.is_large, {one.name, other.name}
     if names <= NUMBERS:
         name = _wider(one.name, other.name, is_strict)
-        return ValueType(name, (), len(names) > 1 or one.is_widened or other.is_widened, is_large)
+        is_widened = len(names) > 1 or one.is_widened or other.is_widened
+        return ValueType(name, (), is_widened, is_large, is_cast=one.is_cast or other.is_cast)
     if not (one.parts and other.parts):
         return _either(one, other)
     if len(names) > 1 and names != {ARRAY, LIST}:
@@ -113,10 +116,17 @@ def is_whole_decimal(name: str) -> bool:
 
 
 class Seen:
-    """Finds the type of values of JSON, which has no schema."""
+    """Finds the type of values of JSON, which has no schema.
 
-    def __init__(self, depth: int = 0, family: list[Seen] | None = None) -> None:
+    Args:
+        is_thorough: also of the members of objects in lists. These are never stacked, so only a query needs them.
+    """
+
+    def __init__(
+        self, depth: int = 0, family: list[Seen] | None = None, is_thorough: bool = False
+    ) -> None:
         self._depth, self._family = depth, [] if family is None else family
+        self._is_thorough = is_thorough
         self._family.append(self)
         self._kinds: set[type] = set()
         self._members: dict[str, Seen] = {}
@@ -132,21 +142,21 @@ class Seen:
         elif kind is int:
             self._is_large |= value not in _INT64
         elif kind is list and value and self._depth < MAX_SEEN_DEPTH:
-            self._items = self._items or Seen(self._depth + 1, self._family)
+            self._items = self._items or Seen(self._depth + 1, self._family, self._is_thorough)
             self._items._see_all(value)
 
     def _see_all(self, values: list[Any]) -> None:
         kinds = set(map(type, values))
-        self._kinds |= kinds  # objects in lists are never stacked, so their members do not matter
+        self._kinds |= kinds
         if kinds == {int}:
             self._is_large |= max(values) not in _INT64
-        elif kinds == {list}:
+        elif kinds == {list} or (self._is_thorough and dict in kinds):
             for one in values:
                 self.see(one)
 
     def _member(self, name: str) -> Seen | None:
         if self._depth < MAX_SEEN_DEPTH and len(self._family) <= MAX_SEEN_PARTS:
-            self._members[name] = Seen(self._depth + 1, self._family)
+            self._members[name] = Seen(self._depth + 1, self._family, self._is_thorough)
         return self._members.get(name)
 
     def value_type(self) -> ValueType:

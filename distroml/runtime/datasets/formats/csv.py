@@ -7,11 +7,11 @@ mean, and ``csv_values`` the types.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from distroml.datasets import Parsing
-from distroml.runtime.datasets.formats import csv_dialects, csv_layout, csv_values
+from distroml.runtime.datasets.formats import csv_dialects, csv_layout, csv_values, partitions
 from distroml.runtime.datasets.formats.csv_layout import Dialect, Layout, Record, filled
 from distroml.runtime.datasets.formats.encodings import is_utf8
 from distroml.runtime.datasets.formats.interface import (
@@ -32,6 +32,8 @@ from distroml.runtime.datasets.formats.lines import (
     scan_text,
 )
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.queries.query import query_in, query_of
+from distroml.runtime.datasets.value_types import NUMBERS
 
 MAX_SWALLOWED_LINES = 5_000_000
 """Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""
@@ -73,13 +75,8 @@ class _Table(Records):
         super().__init__(
             chunk, _joined(kept_lines(chunk), dialect, chunk.rows) if may_join else None
         )
-        places = {name: place for place, name in enumerate(chunk.note["columns"])}
-        self._padding = [""] * len(places)
-        decimals = chunk.note["decimals"].replace("?", chunk.settings["decimal"])
-        self._columns = [
-            (name, places[name], csv_values.converter(type, decimals[places[name]]))
-            for name, type in chunk.settings["columns"]
-        ]
+        self._padding = [""] * len(chunk.note["columns"])
+        self._columns = _converters(chunk)
 
     def __getitem__(self, row: int, /) -> Sample:
         record = self.data[self.borders[row] : self.borders[row + 1]].decode().rstrip(self._ends)
@@ -90,6 +87,27 @@ class _Table(Records):
         if len(cells) < len(self._padding):
             cells += self._padding
         return {name: convert(cells[place]) for name, place, convert in self._columns}
+
+
+def _converters(chunk: Chunk) -> list[tuple[str, int, Callable[[str], Any]]]:
+    """Name, place and converter of each column that is wanted."""
+    places = {name: place for place, name in enumerate(chunk.note["columns"])}
+    decimals = chunk.note["decimals"].replace("?", chunk.settings.get("decimal", "."))
+    query = query_in(chunk.settings)
+
+    def converter(name: str, type: str) -> Callable[[str], Any]:
+        decimal = decimals[places[name]]
+        if query and query.casts.get(name) in NUMBERS:
+            return csv_values.cast_converter(decimal)
+        return (csv_values.judged_converter if chunk.is_judged else csv_values.converter)(
+            type, decimal
+        )
+
+    return [
+        (name, places[name], converter(name, type))
+        for name, type in (chunk.note["types"] if chunk.is_judged else chunk.settings["columns"])
+        if chunk.wanted is None or name in chunk.wanted
+    ]
 
 
 def _joined(lines: list[bytes], dialect: Dialect, rows: int) -> list[bytes]:
@@ -113,6 +131,8 @@ def _scan(cutter: Cutter) -> Scanned:
     layout = _layout(cutter)
     if layout is None:
         return Scanned()
+    if query := query_of(cutter.parsing):
+        query.check_has(cutter.name, [*layout.columns, *partitions.values_of(cutter.name)])
     usual = _Scan(cutter, layout)
     best = usual.attempt()
     for dialect in csv_dialects.others(layout.dialect, usual.signs, cutter.parsing):
@@ -289,6 +309,12 @@ class _Scan:
             "columns": [column.name for column in columns],
             "decimals": decimals,
         }
+        if (query := query_of(cutter.parsing)) and query.judged:
+            scanned.note["types"] = [
+                [one.name, csv_values.type_alone(one, cutter.name)]
+                for one in fields
+                if one.name in query.judged
+            ]
         guesses = csv_dialects.guesses(layout.dialect, self.signs, cutter.parsing)
         scanned.warnings += [f"{cutter.name}: {told}" for told in guesses]
         has_one = (
@@ -314,7 +340,8 @@ class _Scan:
                 f"{cutter.name}, line {self._last[0]}: the last row looks like a total, and is a sample like the "
                 "others. Remove it if it is none."
             )
-        scanned.warnings += [f"{cutter.name}, {told}" for one in columns for told in one.warnings]
+        read = [one for one in columns if not (query and query.needed) or one.name in query.needed]
+        scanned.warnings += [f"{cutter.name}, {told}" for one in read for told in one.warnings]
         return scanned
 
 

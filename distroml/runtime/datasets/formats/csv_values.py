@@ -18,6 +18,8 @@ from msgspec import Struct
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.queries.filters import Placeholder
+from distroml.runtime.datasets.value_types import NUMBERS
 
 MISSING: Final = frozenset(
     {"", "NA", "N/A", "n/a", "NULL", "null", "None", "\\N", "-", "?"}
@@ -86,6 +88,8 @@ class Column:
     name: str
     types: dict[str, str]
     """With each decimal sign that may be the file's."""
+    is_cast: bool = False
+    """To a number, so what is none makes a broken sample, and not text of the column."""
     example: str = ""
     """Line and value of the first number with a point or a comma."""
     has_values: bool = False
@@ -95,6 +99,8 @@ class Column:
         self.has_values = self.has_values or any(map(str.strip, values))
         if set(self.types.values()) == {"string"}:
             return
+        if self.is_cast:
+            values = [value if self._is_number(value.strip()) else "" for value in values]
         different = set(map(str.strip, values)) - MISSING
         others = [value for value in different if not _PLAIN_INTEGER.fullmatch(value)]
         known = "int64" if len(others) < len(different) else "null"
@@ -108,6 +114,9 @@ class Column:
                 pair for pair in zip(lines, values, strict=True) if "." in pair[1] or "," in pair[1]
             )
             self.example = next((f"line {line}: {value.strip()}" for line, value in marked), "")
+
+    def _is_number(self, value: str) -> bool:
+        return any(_type_of(value, decimal) in ("int64", "float64") for decimal in self.types)
 
     def _tell_why_text(self, values: Sequence[str], lines: Sequence[int], was_number: bool) -> None:
         """One stray value makes text of a column of numbers, which nobody would notice until training fails."""
@@ -144,7 +153,18 @@ def _widened(type: str, values: list[str], decimal: str) -> str:
 
 
 def columns_named(names: list[str], parsing: Parsing) -> list[Column]:
-    return [Column(name, dict.fromkeys(parsing.decimal or _OTHER, "null")) for name in names]
+    def column(name: str, cast: str | None) -> Column:
+        types = dict.fromkeys(parsing.decimal or _OTHER, "string" if cast == "string" else "null")
+        return Column(name, types, is_cast=cast in NUMBERS)
+
+    return [column(name, (parsing.casts or {}).get(name)) for name in names]
+
+
+def type_alone(field: Field, file: str) -> str:
+    """The type of a column by one file's values. Raises ``InvalidDataset`` where they do not tell what a number means."""
+    told = msgspec.json.decode(field.type, type=_Told)
+    is_null = set(told.types.values()) == {"null"}
+    return "null" if is_null else _field(field.name, [(file, told)], "").type
 
 
 def concluded(columns: list[Column], delimiter: str, parsing: Parsing) -> tuple[list[Field], str]:
@@ -232,6 +252,29 @@ def _field(name: str, files: list[tuple[str, _Told]], decimal: str) -> Field:
             "value tells. Give --decimal . or --decimal ,"
         )
     return Field(name, "string" if type == "null" else type)
+
+
+def judged_converter(type: str, decimal: str) -> Callable[[str], Any]:
+    """The same for a filter, with ``type_alone``. An empty cell is null there, whatever the type."""
+    convert = Placeholder if type == "null" else converter(type, decimal)
+    return lambda cell: convert(cell) if cell else None
+
+
+def cast_converter(decimal: str) -> Callable[[str], Any]:
+    """For a column that is cast to a number: each cell in Python's spelling, so that no digit is lost before the cast."""
+    table = _TO_PYTHON[decimal]
+
+    def convert(cell: str) -> Any:
+        if (cell := cell.strip()) in MISSING:
+            return None
+        if (type := _type_of(cell, decimal)) == "bool":
+            return _TRUTHS[cell.lower()]
+        if type != "string":
+            return cell.translate(table)
+        # With a decimal comma, 1.5 is no number, although the cast would take it for one.
+        return cell if decimal == "." or "." not in cell else f"{cell} (with a decimal comma)"
+
+    return convert
 
 
 def converter(type: str, decimal: str) -> Callable[[str], Any]:

@@ -7,27 +7,28 @@ note keeps these **inner cuts**, so no format needs to know of compression.
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import compression, partitions, pictures
+from distroml.runtime.datasets.formats import compression, partitions, pictures, querying
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
     Cut,
-    Format,
     Joined,
     Rows,
-    Sample,
     Scanned,
+    View,
 )
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.spilling import Keeper
 from distroml.runtime.datasets.formats.widening import widened
 from distroml.runtime.datasets.index import Index
+from distroml.runtime.datasets.queries.query import query_in
 
 _PACKED: Final = "packed"
 """The key in a note under which all is kept that the compression of the file needs."""
@@ -58,8 +59,11 @@ def rows_of(
     )
     format = format_named(summary.format)
     try:
-        decoded = _unpacked_rows(format, whole) if _PACKED in whole.note else format.decode(whole)
-        found = partitions.added(widened(decoded, summary.fields), format.name, whole)
+        query = query_in(summary.settings)
+        decode = partial(querying.decode, query, format) if query else format.decode
+        decoded = _unpacked_rows(decode, whole) if _PACKED in whole.note else decode(whole)
+        found = widened(decoded, summary.fields)
+        found = found if query else partitions.added(found, format.name, whole)
     except compression.Damaged as error:
         raise InvalidDataset(f"{whole.file}: {error}.") from None
     # An index need not be trusted, and only the format knows what its notes mean.
@@ -68,7 +72,9 @@ def rows_of(
             f"{whole.file} cannot be read as its index says ({error!r}). Register the files again."
         ) from error
     how = summary.settings.get(pictures.SETTING)
-    return _WithImages(found, how) if how else found
+    if query and query.columns and not any("image" in one.type for one in summary.fields):
+        how = "bytes" if format.name == "images" else how  # it gives its image unasked
+    return _with_images(found, how) if how else found
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
@@ -87,7 +93,7 @@ def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -
     return replace(inner, cuts=[chunk], shared=None, note={**inner.note, _PACKED: packed})
 
 
-def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
+def _unpacked_rows(decode: Callable[[Chunk], Rows], chunk: Chunk) -> Rows:
     packed = chunk.note[_PACKED]
     pieces = compression.unpacked(packed["codec"], io.BytesIO(chunk.data).read)
     cuts = np.frombuffer(packed.get("cuts", b""), "<i8").reshape(-1, 4).tolist()
@@ -103,7 +109,7 @@ def _unpacked_rows(format: Format, chunk: Chunk) -> Rows:
         contents = (whole[at : at + size] for at, size, _, _ in cuts)
     chunk.keeper.unpacked_bytes = chunk.file_bytes
     parts = [
-        format.decode(replace(chunk, data=data, offset=at, rows=rows, detail=detail))
+        decode(replace(chunk, data=data, offset=at, rows=rows, detail=detail))
         for data, (at, _, rows, detail) in zip(contents, cuts, strict=True)
     ]
     return parts[0] if len(parts) == 1 else Joined(parts, [rows for _, _, rows, _ in cuts])
@@ -123,12 +129,6 @@ def _cut_out(pieces: Iterator[bytes], cuts: list[list[int]]) -> Iterator[bytes]:
         yield b"".join(parts)
 
 
-class _WithImages:
+def _with_images(rows: Rows, how: str) -> Rows:
     """Rows whose images are not taken as RGB."""
-
-    def __init__(self, rows: Rows, how: str) -> None:
-        self._rows, self._how = rows, how
-        self.size_bytes = rows.size_bytes
-
-    def __getitem__(self, row: int, /) -> Sample:
-        return replace(pictures.taking(), how=self._how).run(self._rows.__getitem__, row)
+    return View(rows, lambda row: replace(pictures.taking(), how=how).run(rows.__getitem__, row))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -62,6 +63,8 @@ class Scanned:
     fields: tuple[Field, ...] = ()
     longest: list[tuple[int, int]] = field(default_factory=list)
     """Size and number, within the file, of its largest samples."""
+    sizes: array[int] = field(default_factory=lambda: array("q"))
+    """Of all its samples, where a filter or a cast may leave out the largest. Formats of lines need not tell them."""
     unpacked_bytes: int = 0
     """The most that one of its chunks unpacks to; 0 where they are not compressed."""
     skipped: int = 0
@@ -98,6 +101,10 @@ class Chunk:
     settings: dict[str, Any]
     keeper: Keeper = field(default_factory=Keeper)
     """What rows hold on to goes through it."""
+    wanted: frozenset[str] | None = None
+    """The fields that are asked for; None: all. A format need not decode the others."""
+    is_judged: bool = False
+    """Its samples are for the filter and the casts, so their values must not depend on other files."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +125,21 @@ class Rows(Protocol):
         ...
 
     def __getitem__(self, row: int, /) -> Sample: ...
+
+
+class View:
+    """Samples that ``get`` makes of those of other rows."""
+
+    # As a slot, ``get`` is called with no method in between.
+    __slots__ = ("__getitem__", "_rows")
+
+    def __init__(self, rows: Rows, get: Callable[[int], Sample]) -> None:
+        self._rows = rows
+        self.__getitem__ = get
+
+    @property
+    def size_bytes(self) -> int:
+        return self._rows.size_bytes
 
 
 class Joined:

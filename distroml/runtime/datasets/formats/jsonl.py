@@ -33,6 +33,7 @@ from distroml.runtime.datasets.formats.lines import (
     split,
 )
 from distroml.runtime.datasets.index import Field, hash_of
+from distroml.runtime.datasets.queries.query import Query, query_in, query_of
 from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
 
 MAX_FIELDS = 1000
@@ -81,10 +82,10 @@ class _Objects(Records):
 class _Schema:
     """The fields of objects in the order in which they first appear, each with a type that fits all its values."""
 
-    def __init__(self) -> None:
+    def __init__(self, query: Query | None = None) -> None:
         self._types: dict[str, str] = {}
         self._shapes: set[tuple[Any, ...]] = set()
-        self._seen = Seen()
+        self._seen = Seen(is_thorough=bool(query and any("." in name for name in query.names)))
         self._details: dict[str, ValueType] = {}
 
     def see(self, sample: Sample) -> None:
@@ -129,9 +130,10 @@ class JsonLines(LineFormat):
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        schema = _Schema()
+        schema, query = _Schema(), query_in(settings)
+        is_whole = not (query and query.columns)  # they may share what was not chosen
         for found, file in fields.items():
-            known = {field.name for field in schema.fields()}
+            known = {field.name for field in schema.fields() if is_whole}
             if known and found and known.isdisjoint(field.name for field in found):
                 first = next(name for some, name in fields.items() if some)
                 raise InvalidDataset(
@@ -209,7 +211,7 @@ def _scan_object(cutter: Cutter, as_lines: Scanned | BrokenFile) -> Scanned:
 
 
 def _scan_lines(cutter: Cutter) -> Scanned:
-    schema = _Schema()
+    schema = _Schema(query_of(cutter.parsing))
     while lines := cutter.window():
         sizes = []
         for place, line in enumerate(lines):
@@ -280,7 +282,7 @@ def _scan_document(cutter: Cutter, orient: str, key: str) -> Scanned:
         items = _items(cutter.as_utf8(stored), orient, key)
     except UNDECODABLE as error:
         raise BrokenFile(name, f"it cannot be read as one JSON document ({error})") from None
-    scanned, schema, sizes = cutter.scanned(), _Schema(), []
+    scanned, schema, sizes = cutter.scanned(), _Schema(query_of(cutter.parsing)), []
     for number, item in enumerate(items, 1):
         sample = parsed(item)
         if type(sample) is dict:

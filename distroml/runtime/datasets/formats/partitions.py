@@ -10,8 +10,9 @@ from urllib.parse import unquote
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample
+from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, View
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.queries.query import SETTING as QUERY
 
 _SETTING: Final = "partitions"
 _OF_TABLES: Final = ("parquet", "arrow")
@@ -51,6 +52,8 @@ def settings_of(
             )
         return {}, [f"{problem}, so no fields are made of them."]
     kinds = dict.fromkeys(found[first], "string" if parsing.partitions == "strings" else "int64")
+    casts = parsing.casts or {}
+    kinds |= {key: "string" for key in kinds if casts.get(key) == "string"}  # 007 keeps its zeros
     for values in found.values():
         for key, value in values.items():
             if value is not None and not _INTEGER.fullmatch(value):
@@ -76,7 +79,7 @@ def settled(
     more = [Field(*one) for one in sorted(kinds.items()) if one[0] not in taken]
     settings = {key: value for key, value in settings.items() if key != _SETTING}
     # Folders that only repeat what the files have change the digest of no other format.
-    if more or (kinds and format in _OF_TABLES):
+    if more or (kinds and (format in _OF_TABLES or QUERY in planned)):
         settings[_SETTING] = kinds
     return (*own, *more), settings
 
@@ -94,19 +97,7 @@ def constants_of(chunk: Chunk) -> Sample:
 def added(rows: Rows, format: str, chunk: Chunk) -> Rows:
     """The samples that a format has decoded, with the values of their folders."""
     constants = {} if format in _OF_TABLES else constants_of(chunk)
-    return _WithConstants(rows, constants) if constants else rows
-
-
-class _WithConstants:
-    def __init__(self, rows: Rows, constants: Sample) -> None:
-        self._rows, self._constants = rows, constants
-
-    @property
-    def size_bytes(self) -> int:
-        return self._rows.size_bytes
-
-    def __getitem__(self, row: int, /) -> Sample:
-        return self._constants | self._rows[row]
+    return View(rows, lambda row: constants | rows[row]) if constants else rows
 
 
 def values_of(name: str) -> dict[str, str | None]:

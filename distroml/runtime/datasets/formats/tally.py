@@ -9,19 +9,21 @@ from __future__ import annotations
 import heapq
 import itertools
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import BinaryIO
 
 from distroml.datasets import Parsing
+from distroml.runtime.datasets.formats import partitions
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,
     Chunk,
     Cut,
     Rows,
-    Sample,
     Scanned,
+    View,
 )
 from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
+from distroml.runtime.datasets.queries.query import query_of
 
 MAX_REASON_CHARACTERS = 300
 
@@ -41,6 +43,15 @@ class Tally:
         """A heap, with negated numbers: among equals the first stay."""
         self._first = 0
         self._kept = self._kept_before = 0
+        self._query = query = query_of(parsing)
+        self.wanted = query.needed if query else None
+        """The fields that are read; None: all. The others are not checked."""
+        self._keeps_sizes = bool(query and query.judged)
+
+    def check_has(self, columns: Sequence[str]) -> None:
+        """Raise ``InvalidDataset`` if the options name a field that a table with these columns cannot have."""
+        if self._query:
+            self._query.check_has(self._name, [*columns, *partitions.values_of(self._name)])
 
     @property
     def seen(self) -> int:
@@ -49,6 +60,8 @@ class Tally:
 
     def keep(self, sizes_bytes: Iterable[int]) -> None:
         """Count the next samples as good."""
+        if self._keeps_sizes:
+            self.found.sizes.extend(sizes_bytes := list(sizes_bytes))
         longest = self._longest
         for size_bytes in sizes_bytes:
             if len(longest) < MAX_LONGEST:
@@ -58,7 +71,7 @@ class Tally:
             self._kept += 1
 
     def keep_alike(self, count: int, size_bytes: int) -> None:
-        listed = min(count, MAX_LONGEST)
+        listed = count if self._keeps_sizes else min(count, MAX_LONGEST)
         self.keep([size_bytes] * listed)
         self._kept += count - listed
 
@@ -126,24 +139,18 @@ def read_exactly(stream: BinaryIO, offset: int, length: int) -> bytes:
 
 def without_left_out(rows: Rows, chunk: Chunk) -> Rows:
     """Of all samples in a chunk's bytes, those that were registered."""
-    left_out = chunk.note.get("left_out")
-    if not left_out:
+    if not chunk.note.get("left_out"):
         return rows
+    kept = kept_rows(chunk)
+    return View(rows, lambda row: rows[kept[row]])
+
+
+def kept_rows(chunk: Chunk) -> list[int]:
+    """Their places among all."""
+    left_out = chunk.note.get("left_out", [])
     gaps = {number - chunk.detail for number in left_out[bisect_left(left_out, chunk.detail) :]}
     kept = (row for row in itertools.count() if row not in gaps)
-    return _Kept(rows, list(itertools.islice(kept, chunk.rows)))
-
-
-class _Kept:
-    def __init__(self, rows: Rows, kept: list[int]) -> None:
-        self._rows, self._kept = rows, kept
-
-    @property
-    def size_bytes(self) -> int:
-        return self._rows.size_bytes
-
-    def __getitem__(self, row: int, /) -> Sample:
-        return self._rows[self._kept[row]]
+    return list(itertools.islice(kept, chunk.rows))
 
 
 def _short(reason: object) -> str:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import numpy as np
 
-from distroml.runtime.datasets.formats.interface import Rows, Sample
+from distroml.runtime.datasets.formats.interface import Rows, Sample, View
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.value_types import LIST, NUMBERS
 
@@ -21,23 +20,15 @@ def widened(rows: Rows, fields: Iterable[Field]) -> Rows:
         for name, item in items.items()
         if item.is_widened and item.name in NUMBERS
     }
-    return _Widened(rows, dtypes) if dtypes else rows
 
-
-class _Widened:
-    def __init__(self, rows: Rows, dtypes: dict[str, np.dtype[Any]]) -> None:
-        self._rows, self._dtypes = rows, dtypes
-
-    @property
-    def size_bytes(self) -> int:
-        return self._rows.size_bytes
-
-    def __getitem__(self, row: int, /) -> Sample:
-        sample = self._rows[row]
-        for name, dtype in self._dtypes.items():
+    def get(row: int) -> Sample:
+        sample = rows[row]
+        for name, dtype in dtypes.items():
             value = sample.get(name)
             if type(value) is int and dtype.kind == "f" and abs(value) <= _EXACT_IN_FLOAT:
                 sample[name] = float(value)
             elif type(value) is np.ndarray and np.can_cast(value.dtype, dtype):
                 sample[name] = value.astype(dtype, copy=False)
         return sample
+
+    return View(rows, get) if dtypes else rows

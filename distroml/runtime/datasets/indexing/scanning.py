@@ -21,9 +21,12 @@ from distroml.runtime.datasets.formats.interface import BrokenFile, Cut, Scanned
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.index import HASH_BYTES
+from distroml.runtime.datasets.indexing import querying
 from distroml.runtime.datasets.indexing.parts import Part, part_of
 from distroml.runtime.datasets.indexing.planning import Plan
 from distroml.runtime.datasets.indexing.streams import StoredFile, read_range
+from distroml.runtime.datasets.queries.query import SETTING as QUERY
+from distroml.runtime.datasets.queries.query import query_in
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 SMALL_FILE_BYTES = 2**16
@@ -144,6 +147,10 @@ def _scan_fetched(
 def _scan_streamed(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFile) -> list[Scanned]:
     try:
         with io.BufferedReader(stored) as stream:
+            query = query_in(plan.settings)
+            if query and query.judged and file.size_bytes <= _IN_MEMORY_BYTES:
+                # It is gone through twice, and need not be fetched twice.
+                return [_scan_file(plan, parsing, file, io.BytesIO(stream.read(file.size_bytes)))]
             return [_scan_file(plan, parsing, file, stream)]
     finally:
         if stored.failure:  # it is not the file's fault, whatever the format has made of it
@@ -162,7 +169,7 @@ def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> 
     if parsing.images is None:
         scanned.image_losses = taking.losses
     largest = max([scanned.unpacked_bytes, *(cut.length for cut in scanned.cuts)])
-    if not scanned.cuts:
+    if not scanned.cuts and QUERY not in scanned.note:
         scanned.warnings.append(f"{file.name} has no samples.")
     elif largest > max(LARGE_CHUNK_BYTES, 2 * parsing.chunk_bytes):
         scanned.warnings.append(
@@ -208,4 +215,8 @@ def _scan_plain(plan: Plan, parsing: Parsing, name: str, stream: BinaryIO) -> Sc
     if problem := detection.problem_of(head, plan.format):
         raise BrokenFile(name, problem)
     stream.seek(0)
-    return format_named(plan.format).scan(name, stream, parsing, plan.settings)
+    format, query = format_named(plan.format), query_in(plan.settings)
+    scanned = format.scan(name, stream, parsing, plan.settings)
+    if query is None:
+        return scanned
+    return querying.applied(query, format, name, stream, parsing, plan.settings, scanned)

@@ -72,7 +72,7 @@ def _dtypes(type: ValueType, is_large: bool) -> Dtypes:
         return np.dtype(np.float32)
     if item.name not in value_types.NUMBERS:
         return None
-    if type.name == value_types.ARRAY or item.name == "bool":
+    if type.name == value_types.ARRAY or item.name == "bool" or item.is_cast:
         return np.dtype(item.name)
     if item.name.startswith("float"):
         return np.dtype(np.float32)
@@ -116,4 +116,7 @@ def _stacked(values: Sequence[Any], dtype: np.dtype[Any] | None) -> NDArray[Any]
 def _holds(dtype: np.dtype[Any], numbers: NDArray[Any]) -> bool:
     if dtype.kind == "f" or np.can_cast(numbers.dtype, dtype):
         return True
-    return bool(dtype == np.uint64 and numbers.dtype.kind == "i" and numbers.min(initial=0) >= 0)
+    if dtype.kind not in "iu" or numbers.dtype.kind != "i":
+        return False
+    limits = np.iinfo(dtype)
+    return limits.min <= int(numbers.min(initial=0)) and int(numbers.max(initial=0)) <= limits.max

@@ -1,0 +1,253 @@
+"""A dataset's columns, casts and filter at its registration: in the scan of each file, and in the merge."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+from typing import Any, BinaryIO, Final
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets import labels
+from distroml.runtime.datasets.formats import encodings, lines, partitions, querying, tally
+from distroml.runtime.datasets.formats.interface import Chunk, Cut, Format, Rows, Scanned
+from distroml.runtime.datasets.formats.querying import THINNED_ROW, Noted
+from distroml.runtime.datasets.index import MAX_LONGEST, Field, Summary, hash_of
+from distroml.runtime.datasets.queries import filters, paths
+from distroml.runtime.datasets.queries.casts import Lossy
+from distroml.runtime.datasets.queries.query import SETTING, Query, advice_on, as_struct, query_in
+from distroml.runtime.datasets.value_types import ANY, MAX_SEEN_PARTS, NULL, ValueType
+from distroml.text.quantities import counted
+
+WITHOUT_SCHEMA: Final = ("jsonl", "webdataset", "images", "audio")
+"""Their samples need not have the same fields, so only all files together show that one is unknown."""
+
+
+def applied(
+    query: Query,
+    format: Format,
+    name: str,
+    stream: BinaryIO,
+    parsing: Parsing,
+    settings: dict[str, Any],
+    scanned: Scanned,
+) -> Scanned:
+    """What the format has found in a file, without the fields and samples that are not chosen.
+
+    Raises:
+        InvalidDataset: the query does not fit the file, or a cast fails and ``on_error`` is ``refuse``.
+    """
+    if not scanned.cuts:
+        return scanned
+    alone = _as_dataset(format, name, settings, scanned)
+    noted = Noted(lacking=_lacking(query, format.name, name, alone.fields))
+    if query.columns and noted.lacking.keys() >= {*query.columns}:
+        scanned.warnings.append(f"{name} has none of the chosen columns, so its samples are nulls.")
+    if query.judged:
+        try:
+            noted = msgspec.structs.replace(noted, hints=_hints(query, alone))
+            judging = _Judging(query, format, name, parsing, scanned, noted)
+        except filters.Mismatch as error:
+            raise InvalidDataset(f"{name}: the filter {error}.", field="parsing.filter") from None
+        noted = querying.undecoded().run(judging.run, _chunks(name, stream, alone, scanned))
+    scanned.fields = of_file(query, format.name, scanned.fields)
+    scanned.note[SETTING] = msgspec.to_builtins(noted, builtin_types=[bytes])
+    return scanned
+
+
+def of_file(query: Query | None, format: str, fields: tuple[Field, ...]) -> tuple[Field, ...]:
+    """The fields of a file as they are compared with those of the others."""
+    if query is None:
+        return fields
+    if format == "csv":  # its types are not settled yet
+        return tuple(one for one in fields if query.chosen is None or one.name in query.chosen)
+    return query.fields(fields)
+
+
+def settled(
+    query: Query, planned: dict[str, Any], own: tuple[Field, ...], settings: dict[str, Any]
+) -> tuple[tuple[Field, ...], dict[str, Any]]:
+    """The fields and settings of a dataset whose format has settled what ``of_file`` left."""
+    fields, settings = query.fields(own, is_final=True), settings | {SETTING: planned[SETTING]}
+    if "classes" in settings and all(one.name != "label" for one in fields):
+        settings["classes"] = []
+    return fields, settings
+
+
+def concluded(
+    settings: dict[str, Any], notes: Sequence[dict[str, Any]], of_files: NDArray[Any], kept: int
+) -> list[str]:
+    """What is told of the filter. ``of_files`` has the note of each file.
+
+    Raises:
+        InvalidDataset: no file has a field that is named, or the filter keeps nothing.
+    """
+    if (query := query_in(settings)) is None:
+        return []
+    counts = np.bincount(of_files, minlength=len(notes)).tolist()
+    found = [
+        (querying.noted_in(note), files)
+        for note, files in zip(notes, counts, strict=True)
+        if SETTING in note
+    ]
+    for name in query.names if found else ():
+        if all(name in noted.lacking for noted, _ in found):
+            raise query.unknown("the dataset", name, min(one.lacking[name] for one, _ in found))
+    total = kept + sum(noted.filtered_out * files for noted, files in found)
+    if total and not kept:
+        raise InvalidDataset(
+            f"The filter keeps none of {counted(total, 'sample')}. Look at their values in a preview of the dataset "
+            "without it; a comparison with a null never holds.",
+            field="parsing.filter",
+        )
+    return [f"The filter keeps {kept:,} of {counted(total, 'sample')}."] if query.filter else []
+
+
+def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Scanned) -> Summary:
+    """Of a dataset with only this file."""
+    if format.name == "csv":  # it would refuse a doubt that other files may settle
+        fields, settings = tuple(Field(one.name, ANY) for one in scanned.fields), planned
+    else:
+        fields, settings = format.settle(planned, {scanned.fields: name})
+        fields = labels.of_files(fields, {scanned.fields: name})
+    fields, settings = partitions.settled(format.name, planned, fields, settings)
+    return Summary(format=format.name, fields=fields, settings=settings)
+
+
+def _lacking(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
+    if format not in WITHOUT_SCHEMA:
+        query.check_has(file, (one.name for one in fields))
+    known = list(paths.names_in(whole := as_struct(fields)))
+    if 2 * len(known) >= MAX_SEEN_PARTS:  # with their lists, they may be more than were noted
+        return {}
+    lacking = {one: advice_on(one, known) for one in query.names if not paths.type_at(whole, one)}
+    for name, advice in lacking.items() if format in ("parquet", "arrow") else ():
+        holder = paths.type_at(whole, name.rpartition(".")[0])
+        if holder and holder.item != NULL:  # other files must have the same members
+            raise query.unknown(file, name, advice)
+    return lacking
+
+
+def _hints(query: Query, alone: Summary) -> dict[str, filters.Hint]:
+    classes = labels.classes_of(alone)
+    named = [
+        msgspec.structs.replace(one, classes=classes.get(one.name, ())) for one in alone.fields
+    ]
+    whole, hints = as_struct(query.cast_fields(named)), {}
+    for name in query.filtered:
+        assert query.tree is not None
+        type = paths.type_at(whole, name) or ValueType(ANY)
+        if hint := filters.hint_for(query.tree, name, type, classes.get(name, ())):
+            hints[name] = hint
+    return hints
+
+
+def _chunks(
+    name: str, stream: BinaryIO, alone: Summary, scanned: Scanned
+) -> Iterator[tuple[Cut, Chunk]]:
+    def read(cut: Cut) -> bytes:
+        stream.seek(cut.offset)
+        if hash_of(data := stream.read(cut.length)) != cut.hash:
+            raise InvalidDataset(
+                f"{name} has changed while it was read. Register the files again, when nothing writes to them."
+            )
+        return data
+
+    file_bytes, shared = stream.seek(0, 2), read(scanned.shared) if scanned.shared else b""
+    for cut in scanned.cuts:
+        place = (file_bytes, cut.offset, cut.rows, cut.detail)
+        yield cut, Chunk(read(cut), name, *place, shared, scanned.note, alone.settings)
+
+
+class _Judging:
+    """The second pass over a file. It decodes chunks as readers will, so both keep the same samples."""
+
+    def __init__(
+        self,
+        query: Query,
+        format: Format,
+        name: str,
+        parsing: Parsing,
+        scanned: Scanned,
+        noted: Noted,
+    ) -> None:
+        self._query, self._format, self._name, self._parsing = query, format, name, parsing
+        self._scanned, self._noted = scanned, noted
+        self._is_kept = querying.judge_of(query, noted.hints, tries_casts=True)
+
+    def run(self, chunks: Iterator[tuple[Cut, Chunk]]) -> Noted:
+        scanned, skipped = self._scanned, self._scanned.skipped
+        cuts, thinned = [], []
+        longest: list[tuple[int, int]] = []
+        seen = count = 0
+        for cut, chunk in chunks:
+            stored, rows = querying.to_judge(self._format, chunk, self._query.judged)
+            before = scanned.skipped
+            kept = self._kept(rows, chunk.rows, cache(partial(_places, stored, chunk)))
+            if kept:
+                cuts.append(cut._replace(rows=len(kept)))
+                sizes = _sizes(stored, cut, scanned.sizes[seen : seen + cut.rows])
+                numbered = ((sizes[row], number) for number, row in enumerate(kept, count))
+                longest = heapq.nlargest(MAX_LONGEST, [*longest, *numbered], key=lambda one: one[0])
+            if 0 < len(kept) < cut.rows:
+                thinned.append((cut.offset, cut.rows, scanned.skipped > before))
+            seen, count = seen + cut.rows, count + len(kept)
+        scanned.cuts, scanned.longest = cuts, longest
+        return msgspec.structs.replace(
+            self._noted,
+            thinned=np.array(thinned, THINNED_ROW).tobytes(),
+            filtered_out=seen - count - (scanned.skipped - skipped),
+        )
+
+    def _kept(
+        self, rows: Rows, count: int, places: Callable[[], tuple[str, list[int]]]
+    ) -> list[int]:
+        kept = []
+        for row in range(count):
+            try:
+                if self._is_kept(rows[row]):
+                    kept.append(row)
+            except Lossy as error:
+                unit, numbers = places()
+                self._scanned.leave_out(self._name, numbers[row], str(error), self._parsing, unit)
+            except filters.Mismatch as error:
+                unit, numbers = places()
+                raise InvalidDataset(
+                    f"{self._name}, {unit} {numbers[row]}: the filter {error}. Correct it, or give the field one "
+                    "type with --cast.",
+                    field="parsing.filter",
+                ) from None
+        return kept
+
+
+def _sizes(rows: Rows, cut: Cut, counted_bytes: Sequence[int]) -> Sequence[int]:
+    if isinstance(rows, lines.Records):
+        sizes: list[int] = np.diff(rows.borders).tolist()
+        return sizes
+    return counted_bytes or [cut.length // cut.rows] * cut.rows
+
+
+def _places(rows: Rows, chunk: Chunk) -> tuple[str, list[int]]:
+    """What the samples of a chunk are counted in, and the number of each in its file."""
+    if not isinstance(rows, lines.Records):
+        return "sample", [chunk.detail + row + 1 for row in tally.kept_rows(chunk)]
+    if chunk.note.get("array"):
+        return "element", list(range(1, chunk.rows + 1))
+    text = encodings.as_utf8(chunk.data, chunk.note.get("encoding", encodings.UTF8))
+    left_out = set(np.frombuffer(chunk.note.get("left_out", b""), "<i8").tolist())
+    filled = [
+        number
+        for number, line in enumerate(lines.split(text), chunk.detail)
+        if line.strip(lines.BLANK) and number not in left_out
+    ]
+    numbers, at = [], 0
+    for row in range(chunk.rows):  # a record may have several lines
+        numbers.append(filled[at])
+        record = rows.data[rows.borders[row] : rows.borders[row + 1]]
+        at += sum(1 for line in lines.split(record) if line.strip(lines.BLANK))
+    return "line", numbers

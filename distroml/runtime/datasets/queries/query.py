@@ -1,0 +1,211 @@
+"""A dataset's columns, casts and filter together: which fields they need, and which they leave."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, Final
+
+import msgspec
+
+from distroml.datasets import Parsing
+from distroml.errors import InvalidDataset
+from distroml.misspelt import meant
+from distroml.runtime.datasets import labels
+from distroml.runtime.datasets.fields import field_of, type_of
+from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.queries import casts, filter_syntax, paths
+from distroml.runtime.datasets.value_types import ANY, NULL, NUMBERS, STRUCT, ValueType
+
+SETTING: Final = "query"
+"""Its key in a dataset's settings, and in the notes of its files."""
+
+_OF_JSON: Final = ("list", "object", "json")
+"""What people are told of such fields, whatever their parts."""
+_ALSO_CALLED: Final = {
+    "str": "string",
+    "text": "string",
+    "int": "int64",
+    "long": "int64",
+    "float": "float32",
+    "half": "float16",
+    "double": "float64",
+}
+
+
+@dataclass(frozen=True)
+class Query:
+    columns: tuple[str, ...] | None
+    casts: dict[str, str]
+    filter: str | None
+
+    @cached_property
+    def tree(self) -> filter_syntax.Node | None:
+        return None if self.filter is None else filter_syntax.parse(self.filter)
+
+    @cached_property
+    def filtered(self) -> list[str]:
+        """The names in the filter."""
+        return filter_syntax.names_in(self.tree) if self.tree else []
+
+    @cached_property
+    def changes(self) -> dict[str, str]:
+        """The casts that change something."""
+        return {name: target for name, target in self.casts.items() if target != ANY}
+
+    @cached_property
+    def names(self) -> list[str]:
+        return list(dict.fromkeys([*(self.columns or ()), *self.casts, *self.filtered]))
+
+    @cached_property
+    def judged(self) -> frozenset[str]:
+        """The fields whose values decide whether a sample is kept."""
+        return keys_of([*self.filtered, *self.changes])
+
+    @cached_property
+    def chosen(self) -> frozenset[str] | None:
+        """The fields that samples are made of; None: all."""
+        return None if self.columns is None else keys_of(self.columns)
+
+    @cached_property
+    def needed(self) -> frozenset[str] | None:
+        """The fields that are read at all; None: all."""
+        return None if self.chosen is None else self.chosen | self.judged
+
+    def check_has(self, file: str, names: Iterable[str]) -> None:
+        """Raise ``InvalidDataset`` unless a table with these columns has all that is named."""
+        known = dict.fromkeys(names)
+        if name := next((one for one in self.names if not paths.split(one, known)), None):
+            raise self.unknown(file, name, advice_on(name, list(known)))
+
+    def unknown(self, where: str, name: str, advice: str) -> InvalidDataset:
+        option, field = ("--cast", "casts") if name in self.casts else ("--filter", "filter")
+        if name in (self.columns or ()):
+            option, field = "--columns", "columns"
+        return InvalidDataset(
+            f"{option} names {name!r}, and {where} has no such field{advice}.",
+            field=f"parsing.{field}",
+        )
+
+    def cast_fields(self, fields: Iterable[Field], *, is_final: bool = False) -> list[Field]:
+        """Raises ``InvalidDataset`` for a cast that no value of its field allows."""
+        found = {one.name: one for one in fields}
+        for name, target in self.changes.items():
+            if place := paths.split(name, found):
+                try:
+                    found[place[0]] = _cast_field(found[place[0]], place[1], target, is_final)
+                except casts.Lossy as error:
+                    raise InvalidDataset(
+                        f"{name!r} cannot be cast to {target}: it {error}.", field="parsing.casts"
+                    ) from None
+        return list(found.values())
+
+    def fields(self, fields: Iterable[Field], *, is_final: bool = False) -> tuple[Field, ...]:
+        """What samples have of these fields. Applying it again changes nothing.
+
+        Args:
+            is_final: they are those of the whole dataset, and not of one file.
+        """
+        found = {one.name: one for one in self.cast_fields(fields, is_final=is_final)}
+        chosen = []
+        for name in self.columns or found:
+            if name in found:
+                chosen.append(found[name])
+            elif type := paths.type_at(as_struct(found.values()), name):
+                chosen.append(field_of(name, type))
+            elif is_final:  # only samples that are not kept have it
+                chosen.append(field_of(name, NULL))
+        return tuple(self.cast_fields(chosen, is_final=is_final))
+
+    def casting(self, names: Iterable[str]) -> Callable[[dict[str, Any]], None]:
+        """What casts these fields within a sample. It raises ``Lossy``, with the field's name."""
+        steps = [(name, casts.caster(self.changes[name])) for name in names]
+
+        def cast(sample: dict[str, Any]) -> None:
+            for name, change in steps:
+                try:
+                    paths.change_at(sample, name, change)
+                except casts.Lossy as error:
+                    raise casts.Lossy(f"{name!r} {error}") from None
+
+        return cast
+
+    def casts_within(self, names: Sequence[str] | None) -> list[str]:
+        """The casts that change these fields; None: all fields."""
+        return [one for one in self.changes if names is None or _overlaps(one, names)]
+
+
+def query_of(parsing: Parsing) -> Query | None:
+    """Raises ``InvalidDataset`` for options that no files would fit."""
+    if parsing.columns is None and parsing.casts is None and parsing.filter is None:
+        return None
+    return _checked(Query(parsing.columns, parsing.casts or {}, parsing.filter))
+
+
+def settings_of(parsing: Parsing) -> dict[str, Any]:
+    """Nothing without these options, so that other datasets keep their digests."""
+    if (query := query_of(parsing)) is None:
+        return {}
+    columns = query.columns and list(query.columns)
+    return {SETTING: {"columns": columns, "casts": parsing.casts, "filter": query.filter}}
+
+
+def query_in(settings: Mapping[str, Any]) -> Query | None:
+    """Raises ``ValueError`` or ``InvalidDataset`` where settings are damaged."""
+    if SETTING not in settings:
+        return None
+    try:
+        return query_of(msgspec.convert(settings[SETTING], Parsing))
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+
+
+def keys_of(names: Iterable[str]) -> frozenset[str]:
+    """The fields of a sample in which these names may lie."""
+    return frozenset(key for name in names for key, _ in paths.splits(name))
+
+
+def as_struct(fields: Iterable[Field]) -> ValueType:
+    return ValueType(STRUCT, tuple((one.name, type_of(one)) for one in fields))
+
+
+def advice_on(name: str, known: Sequence[str]) -> str:
+    """The end of a sentence about a field that there is not."""
+    others = [one for one in known if one != name]
+    return meant(name, others) or (f"; there are {labels.shown(others)}" if others else "")
+
+
+def _checked(query: Query) -> Query:
+    columns = query.columns
+    if columns and (twice := [one for one in columns if columns.count(one) > 1]):
+        raise InvalidDataset(f"--columns names {twice[0]!r} twice.", field="parsing.columns")
+    used = [*query.filtered, *(columns or ())]
+    for name, target in query.casts.items():
+        if target not in casts.TYPES:
+            raise InvalidDataset(
+                f"--cast gives {name!r} the type {target!r}{meant(_ALSO_CALLED.get(target, target), casts.TYPES)}. "
+                f"There are {', '.join(casts.TYPES)}; for a list, name the type of its items.",
+                field="parsing.casts",
+            )
+        if columns and not _overlaps(name, used):
+            raise InvalidDataset(
+                f"--cast names {name!r}, which is neither in --columns nor in --filter{meant(name, used)}.",
+                field="parsing.casts",
+            )
+    return query
+
+
+def _overlaps(name: str, others: Sequence[str]) -> bool:
+    """Whether it is one of them, lies in one, or holds one."""
+    return name in keys_of(others) or not keys_of([name]).isdisjoint(others)
+
+
+def _cast_field(field: Field, member: str, target: str, is_final: bool) -> Field:
+    if field.classes and target not in NUMBERS - {"bool"}:
+        raise casts.Lossy("has the labels of classes, which are numbers")
+    cast = partial(casts.cast_type, target=target, keeps_null=not is_final)
+    type = paths.with_type_at(type_of(field), member, cast) if member else cast(type_of(field))
+    is_told = field.type in _OF_JSON and bool(member or type.parts)
+    changed = field_of(field.name, type, text=field.type if is_told else "")
+    return msgspec.structs.replace(field, type=changed.type, detail=changed.detail)
