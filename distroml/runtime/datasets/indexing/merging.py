@@ -28,7 +28,6 @@ from distroml.runtime.datasets.indexing import querying
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.parts import Long, Notes, Part, Remarks
 from distroml.runtime.datasets.indexing.planning import Plan
-from distroml.runtime.datasets.queries.query import query_in
 
 
 def merge(plan: Plan, parts: Iterable[Part]) -> Index:
@@ -59,14 +58,15 @@ def merge(plan: Plan, parts: Iterable[Part]) -> Index:
     _check_whole(plan, files, scans)
     chunks = np.concatenate(pieces)
     pieces.clear()
-    kept = querying.concluded(plan.settings, notes.all, files["note"], int(chunks["rows"].sum()))
+    told = querying.concluded(plan.settings, notes.all, files["note"], int(chunks["rows"].sum()))
     if not len(chunks):
         raise InvalidDataset(_why_empty(plan, remarks))
     chunks = chunks[np.argsort(chunks["file"], kind="stable")]
-    index = Index(_summary(plan, remarks, kept), names, files, chunks, _in_order(files, notes.all))
+    index = Index(_summary(plan, remarks), names, files, chunks, _in_order(files, notes.all))
     index = folders.completed(index, plan.metadata)
     longest = tuple(_id_of(index, sample) for sample in remarks.longest)
-    return replace(index, summary=msgspec.structs.replace(index.summary, longest=longest))
+    summary = querying.settled(index.summary, plan.settings, told)
+    return replace(index, summary=msgspec.structs.replace(summary, longest=longest))
 
 
 def _places(part: Part, numbers: dict[str, int]) -> NDArray[np.int32]:
@@ -96,22 +96,19 @@ def _in_order(files: NDArray[np.void], notes: list[dict[str, Any]]) -> list[dict
     return [notes[number] for number in order]
 
 
-def _summary(plan: Plan, remarks: Remarks, kept: list[str]) -> Summary:
+def _summary(plan: Plan, remarks: Remarks) -> Summary:
     schemas: dict[tuple[Field, ...], str] = {}
     for name, found in sorted(remarks.schemas, key=lambda one: one[0]):
         schemas.setdefault(found, name)
     fields, settings = format_named(plan.format).settle(plan.settings, schemas)
     fields, settings = partitions.settled(plan.format, plan.settings, fields, settings)
-    fields = labels.of_files(fields, schemas)
-    if query := query_in(plan.settings):
-        fields, settings = querying.settled(query, plan.settings, fields, settings)
     return Summary(
         format=plan.format,
-        fields=fields,
+        fields=labels.of_files(fields, schemas),
         settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),  # as after it is stored
         skipped=remarks.skipped,
         findings=tuple(remarks.findings),
-        warnings=(*kept, *plan.warnings, *index_warnings(fields), *remarks.sentences()),
+        warnings=(*plan.warnings, *index_warnings(fields), *remarks.sentences()),
     )
 
 

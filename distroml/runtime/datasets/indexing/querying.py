@@ -69,14 +69,16 @@ def of_file(query: Query | None, format: str, fields: tuple[Field, ...]) -> tupl
     return query.fields(fields)
 
 
-def settled(
-    query: Query, planned: dict[str, Any], own: tuple[Field, ...], settings: dict[str, Any]
-) -> tuple[tuple[Field, ...], dict[str, Any]]:
-    """The fields and settings of a dataset whose format has settled what ``of_file`` left."""
-    fields, settings = query.fields(own, is_final=True), settings | {SETTING: planned[SETTING]}
+def settled(summary: Summary, planned: dict[str, Any], told: Sequence[str]) -> Summary:
+    """The summary of a dataset whose format has settled what ``of_file`` left. ``told`` is from ``concluded``."""
+    if (query := query_in(planned)) is None:
+        return summary
+    fields = query.fields(summary.fields, is_final=True)
+    settings = summary.settings | {SETTING: planned[SETTING]}
     if "classes" in settings and all(one.name != "label" for one in fields):
         settings["classes"] = []
-    return fields, settings
+    warnings = (*told, *summary.warnings)
+    return msgspec.structs.replace(summary, fields=fields, settings=settings, warnings=warnings)
 
 
 def concluded(
