@@ -132,7 +132,7 @@ def _junction(parts: list[_Get], *, decisive: bool) -> _Get:
         answer: bool | None = not decisive
         for part in parts:
             if (found := part(sample)) is decisive:
-                return decisive
+                return bool(found)
             if found is None:
                 answer = None
         return answer

@@ -23,7 +23,7 @@ from distroml.runtime.datasets.value_types import (
 )
 
 _REMEMBERED_NAMES: Final = 4096
-_MAY_HAVE_MEMBERS: Final = frozenset({ANY, MAP, "json", "msgpack", "arrays", "object", "audio"})
+_MAY_HAVE_MEMBERS: Final = frozenset({ANY, "json", "msgpack", "arrays", "object"})
 
 
 @lru_cache(_REMEMBERED_NAMES)
@@ -65,6 +65,10 @@ def type_at(type: ValueType, name: str) -> ValueType | None:
         # Of JSON, the members of objects in lists are not always looked at.
         inner = ValueType(ANY) if item == ValueType(STRUCT) else type_at(item, name)
         return inner and list_of(inner, LIST)
+    if type.name == MAP:
+        value = type.parts[-1][1]
+        rest = name.partition(".")[2]
+        return (type_at(value, rest) if rest else None) or value
     if type.name != STRUCT:
         return ValueType(ANY) if type.name in _MAY_HAVE_MEMBERS else None
     parts = dict(type.parts)

@@ -112,8 +112,10 @@ class Query:
         for name in self.columns or found:
             if name in found:
                 chosen.append(found[name])
-            elif type := paths.type_at(as_struct(found.values()), name):
-                chosen.append(field_of(name, type))
+            elif place := paths.split(name, found):
+                holder = found[place[0]]
+                type = paths.type_at(type_of(holder), place[1]) or NULL
+                chosen.append(field_of(name, type, text="json" if holder.type == "json" else ""))
             elif is_final:  # only samples that are not kept have it
                 chosen.append(field_of(name, NULL))
         return tuple(self.cast_fields(chosen, is_final=is_final))
@@ -128,6 +130,8 @@ class Query:
                     paths.change_at(sample, name, change)
                 except casts.Lossy as error:
                     raise casts.Lossy(f"{name!r} {error}") from None
+                except RecursionError:
+                    raise casts.Lossy(f"{name!r} is nested too deeply") from None
 
         return cast
 
@@ -207,5 +211,6 @@ def _cast_field(field: Field, member: str, target: str, is_final: bool) -> Field
     cast = partial(casts.cast_type, target=target, keeps_null=not is_final)
     type = paths.with_type_at(type_of(field), member, cast) if member else cast(type_of(field))
     is_told = field.type in _OF_JSON and bool(member or type.parts)
+    is_told |= field.type == "json" and not is_final  # such fields of files are compared leniently
     changed = field_of(field.name, type, text=field.type if is_told else "")
     return msgspec.structs.replace(field, type=changed.type, detail=changed.detail)

@@ -244,6 +244,19 @@ def test_nested_fields(format: str, tmp_path: Path) -> None:
     assert plain([batch]) == [{"meta.n": [0, 2], "turns.score": [[0.5]] * 2, "x": [[[0]], [[2]]]}]
 
 
+def test_members_that_only_some_files_have(tmp_path: Path) -> None:
+    options = {"columns": ("m.k",), "casts": {"m.k": "int8"}}
+    shards = [[{"m": value}] for value in (b'{"k": 1}', b"{}")]
+    write_mds(tmp_path / "mds", {"m": ("json", None)}, shards)
+    (tmp_path / "maps").mkdir()
+    maps = pa.array([[("k", 1)]], pa.map_(pa.string(), pa.int64()))
+    for name, column in (("a", maps), ("b", pa.nulls(1))):
+        pq.write_table(pa.table({"m": column}), tmp_path / "maps" / f"{name}.parquet")
+    for folder in tmp_path.iterdir():
+        assert types_of(index_of(folder, **options)) == {"m.k": "int8"}
+        assert samples_of(folder, columns=("m.k",)) == [{"m.k": 1}, {"m.k": None}]
+
+
 @pytest.mark.parametrize("format", ["jsonl", "csv", "parquet", "arrow"])
 def test_fields_of_folders(format: str, tmp_path: Path) -> None:
     for first, folder in enumerate(["zip=007/year=2023", "zip=008/year=2024"]):
