@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
@@ -108,6 +109,12 @@ class DatasetRegistry:
                 own = _of_rank(len(groups), worker_rank, world_size, "world_size")
         if version["shuffle"]:
             own.sort(key=lambda one: blake3(f"{index.digest} {epoch} {one}".encode()).digest())
+        if "query" in index.summary.settings:
+            warnings.warn(
+                f"{version['reference']} has columns, casts or a filter, and get_shard gives whole files without them. "
+                "Read it with distroml.dataset.",
+                stacklevel=2,
+            )
         names = [index.names[file] for one in own for file in groups[one]]
         return _whole(version["url"], names, is_alone=len(index.names) == 1)
 

@@ -256,9 +256,11 @@ class DatasetCalls(Calls):
 
 
 def parsing_document(options: Json) -> Json:
-    """Options of ``Parsing`` as the API takes them: people write one pattern for a list of them."""
+    """Options of ``Parsing`` as the API takes them: people write one pattern or name for a list of them."""
     return {
-        name: [value] if name in ("include", "exclude") and isinstance(value, str) else value
+        name: [value]
+        if name in ("include", "exclude", "columns") and isinstance(value, str)
+        else value
         for name, value in options.items()
         if value is not None
     }

@@ -70,6 +70,8 @@ class Packer(ABC):
 
 def fits_lines(source: Summary) -> bool:
     """Whether JSON Lines give the samples of a dataset back as they are."""
+    if source.settings.get("query", {}).get("casts"):
+        return False
     if source.format in ("jsonl", "text"):
         return True
     return all(

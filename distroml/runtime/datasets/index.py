@@ -27,6 +27,8 @@ from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
+WITH_QUERY: Final = 2
+"""The same with columns, casts or a filter, which a reader that knows only the first would ignore."""
 HASH_BYTES: Final = 16
 PREPARED: Final = "samples"
 """The format that only ``prepare`` writes and registers."""
@@ -243,9 +245,9 @@ def unpack(data: bytes, kind: type[T]) -> T:
                 raise ValueError(f"unpacked it has more than {limit_bytes:,} bytes")
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from None
-    if (found := msgspec.msgpack.decode(plain, type=_Version).format) != FORMAT:
+    if (found := msgspec.msgpack.decode(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
         raise ValueError(
-            f"its format is {found}, and this version of DistroML reads {FORMAT}; upgrade it"
+            f"its format is {found}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
         )
     return msgspec.msgpack.decode(plain, type=kind)
 
@@ -310,7 +312,7 @@ def _in_file(offsets: NDArray[Any], lengths: NDArray[Any], sizes: NDArray[Any]) 
 
 def _plain(index: Index, summary: Summary) -> bytes:
     packed = _Packed(
-        format=FORMAT,
+        format=WITH_QUERY if "query" in summary.settings else FORMAT,
         summary=summary,
         names=index.names,
         notes=index.notes,

@@ -225,9 +225,9 @@ def test_an_index_whose_columns_disagree_is_refused(
 
 
 def test_an_index_of_a_later_version_says_so() -> None:
-    later = zstandard.compress(msgspec.msgpack.encode({"format": 2, "summary": "otherwise"}))
+    later = zstandard.compress(msgspec.msgpack.encode({"format": 3, "summary": "otherwise"}))
     for decode in (indexes.decode, decode_part):
-        with pytest.raises(InvalidDataset, match=r"its format is 2.*upgrade"):
+        with pytest.raises(InvalidDataset, match=r"its format is 3.*upgrade"):
             decode(later)
 
 

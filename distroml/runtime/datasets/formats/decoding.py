@@ -72,8 +72,6 @@ def rows_of(
             f"{whole.file} cannot be read as its index says ({error!r}). Register the files again."
         ) from error
     how = summary.settings.get(pictures.SETTING)
-    if query and query.columns and not any("image" in one.type for one in summary.fields):
-        how = "bytes" if format.name == "images" else how  # it gives its image unasked
     return _with_images(found, how) if how else found
 
 

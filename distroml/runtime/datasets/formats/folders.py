@@ -26,6 +26,7 @@ from distroml.runtime.datasets.formats.interface import (
 from distroml.runtime.datasets.formats.splits import is_split, refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field, Index
+from distroml.runtime.datasets.queries.query import SETTING as QUERY
 from distroml.text.quantities import counted, first_of
 
 MAX_FILE_BYTES = 2**30
@@ -82,6 +83,9 @@ class Folder(ABC):
         """A new class matters only to the files whose label it changes, and metadata matter to none."""
         others = _plain(settings)
         classes, level = others.pop("classes"), others.pop("class_level")
+        # A filter may name any class, and with metadata the scan leaves it to the plan.
+        if QUERY in settings:
+            others |= {"classes": classes, metadata.SETTING: metadata.SETTING in settings}
         return others | ({LABEL: bisect_left(classes, name.split("/")[level])} if classes else {})
 
     def settle(
@@ -92,7 +96,9 @@ class Folder(ABC):
         return (*self.fields_of(settings), *label), kept
 
     def decode(self, chunk: Chunk) -> Rows:
-        return _File(chunk, self.sample_of)
+        own = (one.name for one in self.fields_of(chunk.settings))
+        is_wanted = chunk.wanted is None or not chunk.wanted.isdisjoint(own)
+        return _File(chunk, self.sample_of if is_wanted else lambda chunk: {})
 
     def _walk(self, stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
         if size_bytes > MAX_FILE_BYTES:

@@ -130,7 +130,7 @@ def _without_twins(names: list[str]) -> list[str]:
 class _Layout:
     """How the samples of a shard are decoded: the sizes that vary, and then the values."""
 
-    def __init__(self, described: bytes) -> None:
+    def __init__(self, described: bytes, wanted: frozenset[str] | None) -> None:
         try:
             found = msgspec.json.decode(described, type=_Columns)
             columns = list(
@@ -138,7 +138,10 @@ class _Layout:
             )
         except UNDECODABLE:
             raise Broken("it is no shard of MDS") from None
-        codecs = [(name, codec_of(encoding), size) for name, encoding, size in columns]
+        codecs = [
+            (name, codec_of(encoding if wanted is None or name in wanted else "bytes"), size)
+            for name, encoding, size in columns
+        ]
         self.fields = tuple(Field(name, codec.type) for name, codec, _ in codecs)
         self.decoders = [(name, codec.decode, size) for name, codec, size in codecs]
         self.checks = [(name, codec.check or codec.decode, size) for name, codec, size in codecs]
@@ -166,7 +169,7 @@ class _Samples:
         head = chunk.shared
         count = int.from_bytes(head[:4], "little")
         offsets = np.frombuffer(head, "<u4", count + 1, 4)
-        self._layout = _layout_of(head[4 * (count + 2) : int(offsets[0])])
+        self._layout = _layout_of(head[4 * (count + 2) : int(offsets[0])], chunk.wanted)
         last = np.searchsorted(offsets, chunk.offset + len(chunk.data), "right")
         self._starts = (offsets[chunk.detail : last] - chunk.offset).tolist()
         self._data = chunk.keeper.kept(chunk.data)
@@ -215,7 +218,7 @@ def _head(stream: BinaryIO, tally: Tally, size_bytes: int) -> tuple[Any, _Layout
         raise Broken("it is cut off")
     described = read_exactly(stream, len(head), int(offsets[0]) - len(head))
     tally.share(0, head + described)
-    return offsets, _layout_of(described)
+    return offsets, _layout_of(described, tally.wanted)
 
 
 FORMAT: Format = Mds()

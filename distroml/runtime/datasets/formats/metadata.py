@@ -56,7 +56,7 @@ def packed_row(values: Sequence[Any]) -> bytes:
     return msgspec.msgpack.encode(values, enc_hook=_extension)
 
 
-_unpacked_row: Final = msgspec.msgpack.Decoder(
+unpacked_row: Final = msgspec.msgpack.Decoder(
     list, ext_hook=lambda _, data: array_of(bytes(data))
 ).decode
 
@@ -94,7 +94,7 @@ def rows_of(chunk: Chunk) -> Callable[[int], Sample]:
     borders = np.frombuffer(table["borders"], "<i8", chunk.rows + 1, 8 * chunk.detail).tolist()
     rows, columns = table["rows"], table["columns"]
     return lambda row: dict(
-        zip(columns, _unpacked_row(rows[borders[row] : borders[row + 1]]), strict=True)
+        zip(columns, unpacked_row(rows[borders[row] : borders[row + 1]]), strict=True)
     )
 
 

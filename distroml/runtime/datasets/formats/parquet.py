@@ -72,11 +72,17 @@ class Parquet:
             )
         window = _Window(lambda a, b: data[a - offset : b - offset], chunk.file_bytes)
         file, groups = footer.open(window), footer.groups[first:last]
+        leaves, times = None, footer.int96
+        if chunk.wanted is not None:
+            leaves = [at for at, path in enumerate(file.column_paths) if path[0] in chunk.wanted]
+            times = [at for at in times if at in leaves]
+            leaves = leaves or [0]  # without a column the rows would not be counted
         # One by one, since pyarrow cannot read several at once where lists or structs hold dictionaries.
-        table = pa.concat_tables(file.read_row_group(one, use_threads=False) for one in groups)
-        if footer.int96:
+        read = partial(file.read_row_group, use_threads=False)
+        table = pa.concat_tables(read(one, leaves) for one in groups)
+        if times:
             read = partial(footer.open(window, "us").read_row_group, use_threads=False)
-            table = int96.mended(table, pa.concat_tables(read(one, footer.int96) for one in groups))
+            table = int96.mended(table, pa.concat_tables(read(one, times) for one in groups))
         return tables.rows_of(table, chunk)
 
 

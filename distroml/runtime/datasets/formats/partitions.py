@@ -86,8 +86,12 @@ def settled(
 
 def constants_of(chunk: Chunk) -> Sample:
     """The values that folders add to each sample of a chunk."""
-    kinds = chunk.settings.get(_SETTING, {})
-    values = values_of(chunk.file) if kinds else {}
+    return constants_for(chunk.file, chunk.settings)
+
+
+def constants_for(name: str, settings: dict[str, Any]) -> Sample:
+    kinds = settings.get(_SETTING, {})
+    values = values_of(name) if kinds else {}
     return {
         key: int(value) if value is not None and kinds[key] == "int64" else value
         for key, value in values.items()

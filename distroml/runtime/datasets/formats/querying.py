@@ -40,7 +40,7 @@ class Noted(Struct, frozen=True, omit_defaults=True):
 
 def noted_in(note: Mapping[str, object]) -> Noted:
     try:
-        return msgspec.convert(note[SETTING], Noted)
+        return msgspec.convert(note.get(SETTING, {}), Noted)
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
 

@@ -19,6 +19,7 @@ _SMALL_VALUE_BYTES = 8
 
 
 def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
+    table = _only(table, chunk.wanted)
     return without_left_out(
         columns.rows_of(kept_table(table, chunk), partitions.constants_of(chunk)), chunk
     )
@@ -27,6 +28,8 @@ def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
 def count(table: pa.Table, tally: Tally) -> None:
     """Count the rows of a chunk as good or broken, so that training meets no broken one."""
     try:
+        tally.check_has(table.schema.names)
+        table = _only(table, tally.wanted)
         table.validate(full=True)
         tally.found.fields = columns.fields_of(table, tally.found.fields)
         rows = columns.rows_of(table, {}, pictures.check)
@@ -65,6 +68,12 @@ def fields_in_head(head: bytes) -> tuple[Field, ...]:
         return () if is_whole and not reader.read_all().num_rows else _fields_of(reader.schema)
     except columns.UNREADABLE:
         return ()
+
+
+def _only(table: pa.Table, wanted: frozenset[str] | None) -> pa.Table:
+    if wanted is None:
+        return table
+    return table.select([at for at, name in enumerate(table.schema.names) if name in wanted])
 
 
 def _fields_of(schema: pa.Schema) -> tuple[Field, ...]:

@@ -81,6 +81,10 @@ class _Samples:
         self._data, self._keys = chunk.keeper.kept(data), tuple(keys)
         self._members, self._firsts = array("q", members), array("q", firsts)
         self._decoders = [(name, codec_of(name).decode) for name in map(_field_name, numbers)]
+        if (wanted := chunk.wanted) is not None:  # the others are dropped, whatever they are
+            self._decoders = [
+                (name, one if name in wanted else len) for name, one in self._decoders
+            ]
         self.size_bytes = len(data) + _OVERHEAD_BYTES * len(keys)
 
     def __getitem__(self, row: int, /) -> Sample:
@@ -123,7 +127,7 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
         names = frozenset(_field_name(extension) for extension, _, _ in members)
         _refuse_scattered(key, seen.get(key), names)
         seen[key] = kinds.setdefault(names, names)
-        if problem := _problem((key, members), tape, values):
+        if problem := _problem((key, members), tape, values, tally.wanted):
             tally.reject(problem)
         else:
             tally.keep([sum(size for _, _, size in members)])
@@ -163,12 +167,14 @@ def _refuse_scattered(key: bytes, before: frozenset[str] | None, now: frozenset[
         )
 
 
-def _problem(group: _Group, tape: Tape, values: SeenFields) -> str:
+def _problem(group: _Group, tape: Tape, values: SeenFields, wanted: frozenset[str] | None) -> str:
     """Why a sample could not be decoded, or nothing."""
     key, members = group
     names: set[str] = set()
     for extension, at, size in members:
         name = _field_name(extension)
+        if wanted is not None and name not in wanted:
+            continue
         codec = codec_of(name)
         try:
             if name in names:

@@ -26,7 +26,9 @@ from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.indexing.querying import of_file
 from distroml.runtime.datasets.indexing.streams import read_range
+from distroml.runtime.datasets.queries.query import query_in
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_LOOKS = 256
@@ -97,7 +99,8 @@ def look_ahead(
         offset = max(file.size_bytes - HEAD_BYTES, 0) if format == "parquet" else 0
         data = read_range(store, file, offset, HEAD_BYTES) if file.size_bytes else b""
         try:
-            return file.name, _fields_in(file, data, format, settings, parsing)
+            fields = _fields_in(file, data, format, settings, parsing)
+            return file.name, of_file(query_in(settings), format, fields)
         except Broken:
             return file.name, ()  # its scan says what is wrong
 

@@ -18,10 +18,19 @@ from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.metadata import Metadata
 from distroml.runtime.datasets.index import name_problem
-from distroml.runtime.datasets.indexing import cards, choosing, comparing, naming, split_files
+from distroml.runtime.datasets.indexing import (
+    cards,
+    choosing,
+    comparing,
+    misspelt_fields,
+    naming,
+    queried_metadata,
+    split_files,
+)
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.describing import described
 from distroml.runtime.datasets.indexing.streams import once_back, read_range
+from distroml.runtime.datasets.queries import query
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_FILES = 10_000_000
@@ -115,13 +124,18 @@ def plan(
             "count twice; leave it out with --exclude."
         )
     settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
+    settings |= query.settings_of(parsing)
+    if rows := beside.metadata:
+        rows, told = queried_metadata.kept(rows, format, settings, parsing)
+        files, warnings = [by_name[name] for name in rows.names], [*told, *warnings]
+    misspelt_fields.check(store, files, format.name, settings)
     comparing.look_ahead(store, files, format.name, settings, parsing, is_known)
     return Plan(
         format=format.name,
         files=files,
         settings=settings,
         warnings=tuple(warnings),
-        metadata=beside.metadata,
+        metadata=rows,
     )
 
 

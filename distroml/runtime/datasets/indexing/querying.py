@@ -14,7 +14,14 @@ from numpy.typing import NDArray
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets import labels
-from distroml.runtime.datasets.formats import encodings, lines, partitions, querying, tally
+from distroml.runtime.datasets.formats import (
+    encodings,
+    lines,
+    metadata,
+    partitions,
+    querying,
+    tally,
+)
 from distroml.runtime.datasets.formats.interface import Chunk, Cut, Format, Rows, Scanned
 from distroml.runtime.datasets.formats.querying import THINNED_ROW, Noted
 from distroml.runtime.datasets.index import MAX_LONGEST, Field, Summary, hash_of
@@ -42,18 +49,18 @@ def applied(
     Raises:
         InvalidDataset: the query does not fit the file, or a cast fails and ``on_error`` is ``refuse``.
     """
-    if not scanned.cuts:
+    if not scanned.cuts or metadata.SETTING in settings:  # the plan has judged its rows
         return scanned
     alone = _as_dataset(format, name, settings, scanned)
-    noted = Noted(lacking=_lacking(query, format.name, name, alone.fields))
+    noted = Noted(lacking=lacking_in(query, format.name, name, alone.fields))
     if query.columns and noted.lacking.keys() >= {*query.columns}:
         scanned.warnings.append(f"{name} has none of the chosen columns, so its samples are nulls.")
     if query.judged:
         try:
-            noted = msgspec.structs.replace(noted, hints=_hints(query, alone))
+            noted = msgspec.structs.replace(noted, hints=hints_of(query, alone))
             judging = _Judging(query, format, name, parsing, scanned, noted)
         except filters.Mismatch as error:
-            raise InvalidDataset(f"{name}: the filter {error}.", field="parsing.filter") from None
+            raise mismatch(name, error) from None
         noted = querying.undecoded().run(judging.run, _chunks(name, stream, alone, scanned))
     scanned.fields = of_file(query, format.name, scanned.fields)
     scanned.note[SETTING] = msgspec.to_builtins(noted, builtin_types=[bytes])
@@ -89,7 +96,7 @@ def concluded(
     Raises:
         InvalidDataset: no file has a field that is named, or the filter keeps nothing.
     """
-    if (query := query_in(settings)) is None:
+    if (query := query_in(settings)) is None or metadata.SETTING in settings:
         return []
     counts = np.bincount(of_files, minlength=len(notes)).tolist()
     found = [
@@ -110,6 +117,13 @@ def concluded(
     return [f"The filter keeps {kept:,} of {counted(total, 'sample')}."] if query.filter else []
 
 
+def mismatch(where: str, error: filters.Mismatch) -> InvalidDataset:
+    return InvalidDataset(
+        f"{where}: the filter {error}. Correct it, or give the field one type with --cast.",
+        field="parsing.filter",
+    )
+
+
 def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Scanned) -> Summary:
     """Of a dataset with only this file."""
     if format.name == "csv":  # it would refuse a doubt that other files may settle
@@ -121,7 +135,7 @@ def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Sca
     return Summary(format=format.name, fields=fields, settings=settings)
 
 
-def _lacking(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
+def lacking_in(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
     if format not in WITHOUT_SCHEMA:
         query.check_has(file, (one.name for one in fields))
     known = list(paths.names_in(whole := as_struct(fields)))
@@ -135,7 +149,7 @@ def _lacking(query: Query, format: str, file: str, fields: tuple[Field, ...]) ->
     return lacking
 
 
-def _hints(query: Query, alone: Summary) -> dict[str, filters.Hint]:
+def hints_of(query: Query, alone: Summary) -> dict[str, filters.Hint]:
     classes = labels.classes_of(alone)
     named = [
         msgspec.structs.replace(one, classes=classes.get(one.name, ())) for one in alone.fields
@@ -219,11 +233,7 @@ class _Judging:
                 self._scanned.leave_out(self._name, numbers[row], str(error), self._parsing, unit)
             except filters.Mismatch as error:
                 unit, numbers = places()
-                raise InvalidDataset(
-                    f"{self._name}, {unit} {numbers[row]}: the filter {error}. Correct it, or give the field one "
-                    "type with --cast.",
-                    field="parsing.filter",
-                ) from None
+                raise mismatch(f"{self._name}, {unit} {numbers[row]}", error) from None
         return kept
 
 

@@ -44,16 +44,18 @@ OF_TABLES = ("number", "label", "len(text) > 20 and number >= 24")
 CHOICES = {
     "text": ("text", None, "len(text) > 20 and text >= 'sample 3'"),
     "webdataset": ("__key__", "cls", "len(txt) > 20 and __key__ >= '00000024'"),
-    "tokens": ("tokens", "tokens", "40 in tokens or 7 in tokens"),
+    "tokens": ("tokens", "tokens", "40 in tokens or 7 in tokens or 9 in tokens"),
     "images": ("image", None, "label in ['part-00001', 'part-00003']"),
+    "audio": ("audio", "label", "label in [1, 3] and sampling_rate == 16_000"),
+    "npy": ("array", None, "40 in array or 7 in array or 9 in array"),
 }
 """By format: a column, one of numbers, and a filter."""
 
 
 def is_kept(format: str, sample: dict[str, Any]) -> bool:
-    if format == "tokens":
-        return bool({40, 7} & set(sample["tokens"].tolist()))
-    if format == "images":
+    if format in ("tokens", "npy"):
+        return bool({40, 7, 9} & set(sample[CHOICES[format][0]].tolist()))
+    if format in ("images", "audio"):
         return sample["label"] in (1, 3)
     text = sample.get("text") or sample["txt"]
     return len(text) > 20 and (
@@ -321,6 +323,38 @@ def test_a_filter_sees_an_image_as_its_file(tmp_path: Path) -> None:
     write_tar(tmp_path / "a.tar", [("0.bmp", small), ("1.txt", b"a"), ("2.bmp", large)])
     (sample,) = samples_of(tmp_path, filter="len(bmp) > 1000")
     assert sample["bmp"].shape == (20, 20, 3)
+
+
+def test_rows_of_metadata(tmp_path: Path) -> None:
+    for name in ("cat/0.png", "dog/1.png"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes(image_bytes(np.zeros((1, 1), np.uint8)))
+    (tmp_path / "dog/2.png").write_bytes(b"never read")
+    rows = ["cat/0.png,a,1", "dog/1.png,b,0", "dog/1.png,c,300", "dog/1.png,d,4", "dog/2.png,e,0"]
+    (tmp_path / "metadata.csv").write_text("\n".join(["file_name,text,n", *rows]))
+    options = {"casts": {"n": "uint8"}, "filter": "text != 'b' and text != 'e' and label == 'dog'"}
+    with pytest.raises(InvalidDataset, match=r"dog/1.png, row 2: in its metadata, 'n' has 300"):
+        index_of(tmp_path, **options)
+    index = index_of(tmp_path, columns=("n", "text"), on_error="skip", **options)
+    assert samples_of(tmp_path, index) == [{"n": 4, "text": "d"}]
+    assert (types_of(index), index.summary.skipped) == ({"n": "uint8", "text": "string"}, 1)
+    assert index.summary.warnings[0] == "The filter keeps 1 of 4 rows of metadata."
+    for filter, told in [
+        ("txet == 'a'", "perhaps text was"),
+        ("len(image) > 1", "cannot name 'image'"),
+    ]:
+        with pytest.raises(InvalidDataset, match=told):
+            index_of(tmp_path, filter=filter)
+
+
+@pytest.mark.parametrize("sample_by", ["paragraph", "document"])
+def test_passages_of_text(sample_by: str, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("1\n\n2\nand\n\nthree")
+    (tmp_path / "b.txt").write_text("4")
+    kept = samples_of(tmp_path, sample_by=sample_by, filter="'and' not in text")
+    assert [one["text"] for one in kept] == ["1", "three", "4"][
+        -1 if sample_by == "document" else 0 :
+    ]
 
 
 # --- casts that fail -------------------------------------------------------------------------------------------
