@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from distroml.client import AsyncClient
 from distroml.runtime.datasets.index import decode
@@ -20,6 +23,8 @@ MAX_LINES = 1_000
 TEAM = "vision"
 DATA = "data"
 """The folder beside the nodes' that has a dataset of each format."""
+DERIVED = "derived"
+"""The folder in that with datasets whose samples are more than their files say."""
 
 
 async def remembered(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, Any]:
@@ -59,6 +64,17 @@ async def of_datasets(client: AsyncClient, folder: Path) -> dict[str, Any]:
             "digest": index.digest,
             "batches": [list(map(number_of, one)) for one in data.batches(8, collate=list)],
         }
+    return found
+
+
+async def of_derived(client: AsyncClient, folder: Path) -> dict[str, Any]:
+    """The same with all values, for a filter with casts, for metadata and for packed chats."""
+    found = {}
+    for place in sorted((folder / DATA / DERIVED).glob("*")):
+        index = decode(await client.dataset_index(place.name))
+        data = Dataset([Member(place.name, index, DirectSupply(LocalStore(place)))])
+        samples = json.dumps(list(data.batches(8, collate=list)), default=np.ndarray.tolist)
+        found[place.name] = {"digest": index.digest, "batches": samples}
     return found
 
 

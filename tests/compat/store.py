@@ -24,9 +24,10 @@ from msgspec import Struct
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.compat.memory import DATA, TEAM, of_datasets, of_team, remembered
+from tests.compat.memory import DATA, DERIVED, TEAM, of_datasets, of_derived, of_team, remembered
 from tests.compat.versions import NotInClone, package_at, unpack
 from tests.integration.jobs import until_checkpoint, until_status, until_step
+from tests.runtime.dataset_jobs.chat_models import generated, write_lines, write_model
 from tests.runtime.datasets.samples import FORMATS, write_dataset
 
 ARCHIVES = Path(__file__).parent / "stored"
@@ -57,6 +58,8 @@ class Known(Struct, frozen=True):
     """As of ``memory.of_team``; empty for versions without accounts."""
     datasets: dict[str, Any] = {}
     """As of ``memory.of_datasets``; empty for versions without them."""
+    derived: dict[str, Any] = {}
+    """As of ``memory.of_derived``, likewise."""
 
 
 def archives() -> list[Path]:
@@ -133,9 +136,10 @@ async def _register(cluster: LocalCluster, client: AsyncClient) -> dict[str, str
     """A dataset of each format, and a job that has trained on a mix; its id by its name."""
     for kind in FORMATS:
         place = write_dataset(kind, cluster.directory / DATA / kind, samples=24, files=2)
-        task = await client.add_dataset(f"some-{kind}", place, chunk_bytes=256, workers=1)
-        if (task := await client.wait_for_dataset(task["job_id"], WAIT_S))["status"] != "done":
-            raise RuntimeError(task["reason"])
+        await _done(
+            client, await client.add_dataset(f"some-{kind}", place, chunk_bytes=256, workers=1)
+        )
+    await _derive(cluster.directory, client)
     mixed = small_job("mixed", steps=20, every=10) | {
         "dataset": {"mix": {"some-jsonl": 0.7, "some-parquet@1": 0.3}},
         "dataset_options": {"inputs": "x", "targets": "label", "classes": 2},
@@ -145,6 +149,30 @@ async def _register(cluster: LocalCluster, client: AsyncClient) -> dict[str, str
     if job["status"] != "COMPLETED":
         raise RuntimeError(job["reason"])
     return {"mixed": job["job_id"]}
+
+
+async def _derive(folder: Path, client: AsyncClient) -> None:
+    derived = folder / DATA / DERIVED
+    place = write_dataset("jsonl", derived / "chosen", samples=24, files=2)
+    query = {"columns": ["number", "x"], "casts": {"x": "float16"}, "filter": "label == 1"}
+    await _done(client, await client.add_dataset("chosen", place, chunk_bytes=256, **query))
+
+    place = write_dataset("images", derived / "captioned", samples=4, files=2)
+    names = sorted(str(one.relative_to(place)) for one in place.rglob("*.*"))
+    write_lines(place / "metadata.jsonl", [{"file_name": one, "text": one} for one in names])
+    await _done(client, await client.add_dataset("captioned", place))
+
+    chats = write_lines(folder / "chats.jsonl", generated(8))
+    await _done(client, await client.add_dataset("chats", chats))
+    how = {"tokenizer": write_model(folder / "model"), "chat": True, "context": 256}
+    await _done(
+        client, await client.prepare_dataset("chats", "packed", to=derived / "packed", **how)
+    )
+
+
+async def _done(client: AsyncClient, task: dict[str, Any]) -> None:
+    if (task := await client.wait_for_dataset(task["job_id"], WAIT_S))["status"] != "done":
+        raise RuntimeError(task["reason"])
 
 
 async def _found_team(client: AsyncClient) -> None:
@@ -224,6 +252,7 @@ async def make(commit: str, target: Path) -> None:
             before = await _agreed(cluster, ended)
             await _make_snapshots(cluster, client)
             team, datasets = await of_team(client), await of_datasets(client, folder)
+            derived = await of_derived(client, folder)
             unfinished = await _begin(cluster, client)
             for node in cluster.nodes.values():
                 node.power_off()
@@ -234,7 +263,7 @@ async def make(commit: str, target: Path) -> None:
                     node.start()
                 await cluster.wait_ready()
                 results = await results_of(client, unfinished)
-                known = Known(ended, before, unfinished, results, team, datasets)
+                known = Known(ended, before, unfinished, results, team, datasets, derived)
                 _add(tar, KNOWN, known)
         fresh.replace(target)
 

@@ -16,7 +16,7 @@ from distroml.local_cluster import LocalCluster
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.compat import dying_node
-from tests.compat.memory import DATA, forgotten, of_datasets, of_team, remembered
+from tests.compat.memory import DATA, forgotten, of_datasets, of_derived, of_team, remembered
 from tests.compat.references import state_digests
 from tests.compat.store import SLOTS, Known, archives, commit_of, open_archive
 from tests.consensus.live import until
@@ -107,6 +107,7 @@ async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None
         assert forgotten(known.team, await of_team(client)) == []
     if known.datasets:
         assert forgotten(known.datasets, await of_datasets(client, folder)) == []
+        assert await of_derived(client, folder) == known.derived
     stored, found = _stored(known), await remembered(client, known.ended)
     assert forgotten(stored, found) == []
     for name, one in stored.items():  # people compare these as a whole
