@@ -61,7 +61,7 @@ def described(
     found = metadata_files.beside(names, listed, parsing)
     files = [one for one in found if metadata_files.may_name_files(store, one, parsing)]
     metadata_files.check_options(files, format.name, parsing)
-    tables = [Table(store, file, parsing) for file in files]
+    tables = [Table(store, file, parsing, _own_fields(format)) for file in files]
     tables = [one for one in tables if one.scanned.cuts and _key_in(one.scanned.fields, format)]
     told_of = [file.name for file in found]
     warnings = []
@@ -85,6 +85,10 @@ def described(
     settings = folders.with_metadata(classes, level if classes else 0) | format.settings_of(parsing)
     selection = Selection(rows.names, settings)
     return Described(selection, rows, [*told_of, *without], [*join.warnings, *warnings])
+
+
+def _own_fields(format: Folder) -> set[str]:
+    return {one.name for one in format.fields_of({})}
 
 
 def _key_in(fields: Iterable[Field], format: Folder) -> str:
@@ -182,13 +186,9 @@ class _Join:
         return {_stem(name): name for name in self._names}
 
     def _renamed(self, fields: list[Field]) -> tuple[Field, ...]:
-        own = {one.name for one in self._format.fields_of({})}
-        taken = own | {one.name for one in fields}
+        names = metadata_files.field_names({one.name for one in fields}, _own_fields(self._format))
         for place, one in enumerate(fields):
-            if one.name in own:
-                name = one.name
-                while name in taken:
-                    name = f"metadata_{name}"
+            if (name := names[one.name]) != one.name:
                 fields[place] = replace(one, name=name)
                 self.warnings.append(
                     f"The column {one.name!r} is the field {name!r}, since samples have one of that name."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import posixpath
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 
 from msgspec.structs import replace
 
@@ -12,14 +12,16 @@ from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.formats import compression, detection, metadata
-from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Sample
+from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Sample, Scanned
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.widening import widened
 from distroml.runtime.datasets.index import Field, Span, hash_of
 from distroml.runtime.datasets.indexing import choosing
 from distroml.runtime.datasets.indexing.streams import read_range
+from distroml.runtime.datasets.queries import query
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
+from distroml.runtime.datasets.value_types import ANY
 
 MAX_BYTES = 2**29
 """Of the metadata of a dataset, as files and as rows. Each reader has the rows in memory."""
@@ -70,31 +72,44 @@ def too_large(name: str) -> InvalidDataset:
 class Table:
     """One file of metadata, scanned.
 
+    Args:
+        own: the fields that samples have of their files.
+
     Raises:
         InvalidDataset: it cannot be read. That is so with ``on_error: skip`` too, since all its files would be lost.
     """
 
-    def __init__(self, store: DataStore, file: Listed, parsing: Parsing) -> None:
+    def __init__(self, store: DataStore, file: Listed, parsing: Parsing, own: Set[str]) -> None:
         if file.size_bytes > MAX_BYTES:
             raise too_large(file.name)
         stored = read_range(store, file, 0, file.size_bytes)
         self.name, self.format = file.name, format_named(detection.by_name(file.name))
         self.span = Span(file.name, len(stored), 0, len(stored), hash_of(stored))
         given = {option: getattr(parsing, option) for option in metadata.OPTIONS}
+        self._parsing = Parsing(on_error=parsing.on_error, **given)
         try:
             self._data = _unpacked(file.name, stored)
             if problem := detection.problem_of(self._data[:HEAD_BYTES], self.format.name):
                 raise BrokenFile(file.name, problem)
-            self.scanned = self.format.scan(
-                file.name, io.BytesIO(self._data), Parsing(on_error=parsing.on_error, **given), {}
-            )
+            self.scanned = self._scan()
+            columns = {one.name for one in self.scanned.fields}
+            casts, names = parsing.casts or {}, field_names(columns, own)
+            self._casts = {one: casts[name] for one, name in names.items() if name in casts}
+            if self._casts and self.format.name == "csv":  # which is cast from its text
+                self._parsing = replace(self._parsing, casts=self._casts)
+                self.scanned = self._scan()
         except BrokenFile as error:
             raise InvalidDataset(
                 f"{file.name}: {error.finding.reason}. Repair the file, or leave it out with --exclude."
             ) from None
 
+    def _scan(self) -> Scanned:
+        return self.format.scan(self.name, io.BytesIO(self._data), self._parsing, {})
+
     def rows(self, fields: tuple[Field, ...], settings: dict[str, object]) -> Iterator[Sample]:
-        """``fields`` and ``settings`` are those of ``settled``."""
+        """``fields`` and ``settings`` are those of ``settled``. Values are as their casts take them, and not cast yet."""
+        settings = settings | query.settings_of(self._parsing)
+        fields = tuple(one for one in fields if self._casts.get(one.name, ANY) == ANY)
         data, note, shared = self._data, self.scanned.note, self.scanned.shared
         footer = data[shared.offset : shared.offset + shared.length] if shared else b""
         for offset, length, count, _, detail in self.scanned.cuts:
@@ -104,6 +119,17 @@ class Table:
             )
             rows = widened(self.format.decode(chunk), fields)
             yield from map(rows.__getitem__, range(count))
+
+
+def field_names(columns: Set[str], own: Set[str]) -> dict[str, str]:
+    """By column. One that is named like a field of the format gets another name."""
+    names = {}
+    for column in columns:
+        name = column
+        while name in own or (name != column and name in columns):
+            name = f"metadata_{name}"
+        names[column] = name
+    return names
 
 
 def settled(tables: Sequence[Table]) -> tuple[tuple[Field, ...], dict[str, object]]:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.formats import metadata, partitions
+from distroml.runtime.datasets.formats import detection, metadata, partitions
 from distroml.runtime.datasets.formats.folders import LABEL, Folder
 from distroml.runtime.datasets.formats.interface import Format, Sample, Scanned
 from distroml.runtime.datasets.formats.metadata import Metadata
@@ -88,6 +88,7 @@ def _samples(
     """Of each row: its file, its number among the rows of that, its bytes, and all fields but those of the file's contents."""
     borders, places = np.frombuffer(rows.borders, "<i8").tolist(), count()
     columns = [one.name for one in rows.fields]
+    is_csv = detection.by_name(rows.sources[0].file) == "csv"
     for name, many in zip(rows.names, np.frombuffer(rows.counts, "<i8").tolist(), strict=True):
         label = format.settings_for(name, settings).get(LABEL)
         constants = partitions.constants_for(name, settings) | (
@@ -95,9 +96,7 @@ def _samples(
         )
         for number, at in zip(range(1, many + 1), places, strict=False):
             data = rows.rows[borders[at] : borders[at + 1]]
-            yield (
-                name,
-                number,
-                data,
-                constants | dict(zip(columns, metadata.unpacked_row(data), strict=True)),
-            )
+            values = metadata.unpacked_row(data)
+            if is_csv:  # to a filter, an empty cell is null
+                values = [None if one == "" else one for one in values]
+            yield name, number, data, constants | dict(zip(columns, values, strict=True))

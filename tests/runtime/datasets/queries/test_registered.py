@@ -333,7 +333,7 @@ def test_rows_of_metadata(tmp_path: Path) -> None:
     rows = ["cat/0.png,a,1", "dog/1.png,b,0", "dog/1.png,c,300", "dog/1.png,d,4", "dog/2.png,e,0"]
     (tmp_path / "metadata.csv").write_text("\n".join(["file_name,text,n", *rows]))
     options = {"casts": {"n": "uint8"}, "filter": "text != 'b' and text != 'e' and label == 'dog'"}
-    with pytest.raises(InvalidDataset, match=r"dog/1.png, row 2: in its metadata, 'n' has 300"):
+    with pytest.raises(InvalidDataset, match=r"dog/1.png, row 2: in its metadata, 'n' has '300'"):
         index_of(tmp_path, **options)
     index = index_of(tmp_path, columns=("n", "text"), on_error="skip", **options)
     assert samples_of(tmp_path, index) == [{"n": 4, "text": "d"}]
@@ -345,6 +345,40 @@ def test_rows_of_metadata(tmp_path: Path) -> None:
     ]:
         with pytest.raises(InvalidDataset, match=told):
             index_of(tmp_path, filter=filter)
+
+
+@pytest.mark.parametrize(
+    ("suffix", "options"),
+    [
+        ("csv", {"casts": {"price": "string"}}),
+        ("csv", {"casts": {"count": "int8"}, "on_error": "skip"}),
+        ("csv", {"filter": "note is null"}),
+        ("csv", {"filter": "note != 'x'"}),
+        ("jsonl", {"casts": {"price": "string"}}),
+    ],
+)
+def test_metadata_are_cast_and_filtered_as_the_same_table_alone(
+    suffix: str, options: dict[str, Any], tmp_path: Path
+) -> None:
+    rows = ["0.png,1.50,1,x", "1.png,2,NA,", "2.png,1e3,many,y"]
+    if suffix == "csv":
+        (tmp_path / "metadata.csv").write_text("\n".join(["file_name,price,count,note", *rows]))
+    else:
+        prices = ({"file_name": f"{at}.png", "price": one} for at, one in enumerate([1, 2.5]))
+        write_lines(tmp_path / "metadata.jsonl", *prices)
+    alone = samples_of(tmp_path, **options)
+    for at in range(len(rows)):
+        (tmp_path / f"{at}.png").write_bytes(image_bytes(np.full((1, 1), at, np.uint8)))
+    beside = samples_of(tmp_path, **options)
+    assert [{"file_name": f"{one.pop('image')[0, 0, 0]}.png"} | one for one in beside] == alone
+
+
+def test_a_column_of_metadata_is_cast_by_the_name_of_its_field(tmp_path: Path) -> None:
+    (tmp_path / "cat").mkdir()
+    (tmp_path / "cat/0.png").write_bytes(image_bytes(np.zeros((1, 1), np.uint8)))
+    (tmp_path / "metadata.csv").write_text("file_name,image\ncat/0.png,1.50")
+    (sample,) = samples_of(tmp_path, casts={"metadata_image": "string"})
+    assert sample["metadata_image"] == "1.50"
 
 
 @pytest.mark.parametrize("sample_by", ["paragraph", "document"])
