@@ -81,6 +81,22 @@ def test_what_was_assumed_is_told(names: str, configs: str, said: str) -> None:
     assert said in read(_files(names, configs), split="train").warnings
 
 
+@pytest.mark.parametrize(
+    ("suffix", "options"),
+    [
+        ("md", {"sample_by": "document"}),
+        ("py", {"sample_by": "document", "include": ("*.py", "*.txt")}),
+        ("py", {"format": "text", "include": ("*.py", "*.txt")}),
+    ],
+)
+def test_documents_and_code_have_splits_where_they_are_the_data(
+    suffix: str, options: dict[str, Any]
+) -> None:
+    files: Files = {f"train/a.{suffix}": "a", f"test/b.{suffix}": "b", "sources.txt": "c"}
+    assert read(files, split="train", **options).column("text") == ["a"]
+    assert read(files, split="test", **options).column("text") == ["b"]
+
+
 def test_a_card_overrules_names_and_patterns_narrow_its_split() -> None:
     files = _files("train.jsonl dev.jsonl test.jsonl", "[{data_files: {fit: [tr*, d*], t: te*}}]")
     found = read(files, split="fit")

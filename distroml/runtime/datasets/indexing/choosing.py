@@ -214,8 +214,14 @@ def manifests(files: Iterable[Listed], format: str) -> list[str]:
     return [file.name for file in files if file.name.endswith(ends) or file.name in names]
 
 
-def may_hold_samples(name: str) -> bool:
-    return not (_BESIDE_DATA.search(name) or _is_document(name))
+def may_hold_samples(name: str, parsing: Parsing) -> bool:
+    """Markdown, scripts and the like do only where ``choose`` would take them for text."""
+    if _BESIDE_DATA.search(name):
+        return False
+    if parsing.include and (parsing.sample_by or parsing.format in detection.OF_LINES):
+        return True
+    is_prose = parsing.sample_by is not None and detection.suffix_of(name) in detection.PROSE
+    return is_prose or not _is_document(name)
 
 
 def twins(files: Sequence[Listed]) -> list[Listed]:

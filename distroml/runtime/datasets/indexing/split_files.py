@@ -66,7 +66,7 @@ def choose(
             inner = [name.removeprefix(below) for name in chosen]
             there = [name.removeprefix(below) for name in listed if name.startswith(below)]
             of_saved = saved.splits_of(inner, there, lambda name: read(below + name))
-            inner, told = _inferred(parsing.split, inner, of_saved)
+            inner, told = _inferred(parsing.split, inner, of_saved, parsing)
             chosen, warnings = [below + name for name in inner], warnings + told
     if not chosen:
         patterns = [one for some in _wanted(config, parsing.split) for one in some] or [below]
@@ -131,8 +131,8 @@ def _declared(
     return cards.matching(patterns, names)
 
 
-def _inferred(split: str, names: list[str], of_saved: Splits) -> Chosen:
-    data = set(filter(choosing.may_hold_samples, names)) or set(names)
+def _inferred(split: str, names: list[str], of_saved: Splits, parsing: Parsing) -> Chosen:
+    data = {name for name in names if choosing.may_hold_samples(name, parsing)} or set(names)
     if certain := of_saved or split_names.of_shards(names):
         if split not in certain:
             raise _no_split(split, "the files have", certain)
