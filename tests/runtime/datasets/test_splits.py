@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from distroml.datasets import Parsing
@@ -13,6 +14,7 @@ from distroml.runtime.datasets.indexing import cards, split_files
 from distroml.runtime.datasets.indexing.planning import plan
 from distroml.runtime.datasets.stores.opening import open_store
 from tests.runtime.datasets.indexed import index_of, samples_of
+from tests.runtime.datasets.samples import image_bytes
 from tests.runtime.datasets.written import Files, numbered, read, refusal, write
 
 SUBSETS = "[{config_name: en, data_dir: en}, {config_name: 2024, data_files: {fit: a*, rest: b*}}]"
@@ -95,6 +97,23 @@ def test_documents_and_code_have_splits_where_they_are_the_data(
     files: Files = {f"train/a.{suffix}": "a", f"test/b.{suffix}": "b", "sources.txt": "c"}
     assert read(files, split="train", **options).column("text") == ["a"]
     assert read(files, split="test", **options).column("text") == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("folders", "split", "classes"),
+    [
+        ("train/bus train/train test/bus test/train", "train", ["bus", "train"]),
+        ("train/bus train/train test/bus test/train", "test", ["bus", "train"]),
+        ("train holdout", "holdout", []),
+    ],
+)
+def test_a_class_is_no_split_and_a_split_no_class(
+    folders: str, split: str, classes: list[str]
+) -> None:
+    image = image_bytes(np.zeros((1, 1), np.uint8))
+    index = read({f"{one}/0.png": image for one in folders.split()}, split=split).index
+    assert {name.partition("/")[0] for name in index.names} == {split}
+    assert index.summary.settings["classes"] == classes
 
 
 def test_a_card_overrules_names_and_patterns_narrow_its_split() -> None:

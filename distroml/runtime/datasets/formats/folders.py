@@ -175,7 +175,10 @@ def _level_of_classes(folders: list[tuple[str, ...]], parsing: Parsing) -> int:
     """How many folders lie above those that name classes: those that all files share, and those of splits."""
     if len(folders) <= 1:
         only = folders[0] if folders else ()
-        return len(only) - 1 if only and not is_split(only[-1]) else len(only)
+        is_class = (
+            only and not is_split(only[-1]) and only[-1] not in (parsing.split, parsing.subset)
+        )
+        return len(only) - 1 if is_class else len(only)
     level = next(at for at in count() if len({folder[: at + 1] for folder in folders}) > 1)
     tops = {folder[: level + 1] for folder in folders if len(folder) > level}
     # ImageNet has the classes bullet_train and test_tube, so a name like seg_train counts only above other folders.

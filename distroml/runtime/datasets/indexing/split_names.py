@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from functools import lru_cache
 from typing import Final
 
-from distroml.runtime.datasets.formats import splits
+from distroml.runtime.datasets.formats import detection, splits
 
 Splits = dict[str, list[str]]
 """The names of files, by split."""
@@ -63,7 +63,12 @@ def _grouped(names: Iterable[str], splits_of: Callable[[str], Iterable[str]]) ->
 
 
 def _by_folders(name: str) -> frozenset[str]:
-    exact, loose = _of_folder(posixpath.dirname(name))
+    folder = posixpath.dirname(name)
+    above, last = posixpath.split(folder)
+    # CIFAR-100, Pascal VOC and COCO have a class that is called train.
+    if last == "train" and _of_folder(above)[0] and detection.by_name(name) in detection.OF_FOLDERS:
+        folder = above
+    exact, loose = _of_folder(folder)
     if len(exact) == 1 or not loose:
         return exact
     of_folders, own = exact or loose, _by_file(name)
