@@ -32,6 +32,8 @@ def _files(names: str, configs: str = "") -> Files:
         ("train_test/train.jsonl train_test/test.jsonl", "test", "train_test/test.jsonl"),
         ("Train/a.jsonl Test/a.jsonl", "train", "Train/a.jsonl"),
         ("train.jsonl val.jsonl", "val", "val.jsonl"),
+        ("trainSet/a.jsonl testSet/a.jsonl", "train", "trainSet/a.jsonl"),
+        ("TrainingData.jsonl valset.jsonl", "validation", "valset.jsonl"),
         ("train/a.jsonl test.jsonl", "test", "test.jsonl"),
         ("train/part-0 test/part-0 meta.json", "test", "test/part-0"),
         ("fold1/a.jsonl fold10/a.jsonl", "fold1", "fold1/a.jsonl"),
@@ -52,6 +54,12 @@ def test_a_split_is_found_where_datasets_finds_none_or_mixes_them(
         ("a.jsonl", "", {"split": "test"}, "show none. Leave --split out"),
         ("data/test_sft-00000-of-00001.jsonl", "", {"split": "test"}, "have test_sft."),
         ("train_dev.jsonl", "", {"split": "train"}, "of train as well as of validation"),
+        (
+            "train/a.json holdout/a.jsonl",
+            "",
+            {"split": "train", "include": ("*.jsonl",)},
+            "leave none of the split 'train', which has train/a.json",
+        ),
         ("en/a.jsonl", "", {"subset": "en"}, "add /en to the URL"),
         ("a.jsonl", SUBSETS, {"split": "fit"}, "several subsets (en, 2024). Choose one"),
         ("a.jsonl", SUBSETS, {"subset": "de"}, "README.md has en, 2024"),
@@ -114,6 +122,16 @@ def test_a_class_is_no_split_and_a_split_no_class(
     index = read({f"{one}/0.png": image for one in folders.split()}, split=split).index
     assert {name.partition("/")[0] for name in index.names} == {split}
     assert index.summary.settings["classes"] == classes
+
+
+def test_splits_that_are_read_together_are_named() -> None:
+    files = _files("train.jsonl eval.jsonl test-0.jsonl test-1.jsonl")
+    assert (
+        "though their names differ: eval.jsonl, test-0.jsonl" in read(files, split="test").warnings
+    )
+    assert not read(files, split="test", exclude=("eval*",)).warnings
+    assert "may be of different splits" in read(_files("trainset.jsonl testset.jsonl")).warnings
+    assert not read(_files("trainset-0.jsonl trainset-1.jsonl contest_data.jsonl")).warnings
 
 
 def test_a_card_overrules_names_and_patterns_narrow_its_split() -> None:

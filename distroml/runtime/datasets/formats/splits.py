@@ -11,6 +11,9 @@ from distroml.errors import InvalidDataset
 _WORDS = "train|training|test|testing|val|valid|validation|dev|eval"
 _SPLIT_WORD = re.compile(rf"(?<![a-z])(?:{_WORDS})(?![a-z])", re.IGNORECASE)
 _SPLIT_NAME = re.compile(rf"(?:{_WORDS})[-_]?\d*", re.IGNORECASE)
+_JOINED_WORD = re.compile(
+    rf"(?<![a-z])({_WORDS})(?:set|data|dataset|split)(?![a-z])", re.IGNORECASE
+)
 
 
 def is_split(folder: str) -> bool:
@@ -21,6 +24,11 @@ def is_split(folder: str) -> bool:
 def word_of(name: str) -> str:
     """The split that a path names with one of the usual words; empty if none."""
     return "".join(_SPLIT_WORD.findall(name)[-1:]).lower()
+
+
+def joined_word_of(name: str) -> str:
+    """The same for names such as ``trainset`` and ``TestData``."""
+    return "".join(_JOINED_WORD.findall(name)[-1:]).lower()
 
 
 def refuse_mixed_splits(names: Iterable[str], parsing: Parsing) -> int:

@@ -49,7 +49,20 @@ def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[st
             f"Read as one dataset, though they may be different splits: {first_of(list(patterns.values()), _MOST_NAMED)}. "
             "Choose with --split or --include."
         )
-    return warnings[:1] or ([] if parsing.include else _beside_a_split(names, format))
+    if warnings or parsing.include:
+        return warnings[:1]
+    return _beside_a_split(names, format) or _with_joined_words(names)
+
+
+def _with_joined_words(names: Sequence[str]) -> list[str]:
+    firsts = {splits.joined_word_of(name): name for name in reversed(names)}
+    named = sorted(name for word, name in firsts.items() if word)
+    if len(named) < 2:
+        return []
+    return [
+        f"Read as one dataset, though they may be of different splits: {first_of(named, _MOST_NAMED)}. Choose with "
+        "--split or --include."
+    ]
 
 
 def _beside_a_split(names: Sequence[str], format: str) -> list[str]:

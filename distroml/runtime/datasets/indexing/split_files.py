@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.formats import detection, saved
@@ -66,7 +68,7 @@ def choose(
             inner = [name.removeprefix(below) for name in chosen]
             there = [name.removeprefix(below) for name in listed if name.startswith(below)]
             of_saved = saved.splits_of(inner, there, lambda name: read(below + name))
-            inner, told = _inferred(parsing.split, inner, of_saved, parsing)
+            inner, told = _inferred(parsing.split, inner, there, of_saved, parsing)
             chosen, warnings = [below + name for name in inner], warnings + told
     if not chosen:
         patterns = [one for some in _wanted(config, parsing.split) for one in some] or [below]
@@ -131,7 +133,9 @@ def _declared(
     return cards.matching(patterns, names)
 
 
-def _inferred(split: str, names: list[str], of_saved: Splits, parsing: Parsing) -> Chosen:
+def _inferred(
+    split: str, names: list[str], listed: list[str], of_saved: Splits, parsing: Parsing
+) -> Chosen:
     data = {name for name in names if choosing.may_hold_samples(name, parsing)} or set(names)
     if certain := of_saved or split_names.of_shards(names):
         if split not in certain:
@@ -143,6 +147,7 @@ def _inferred(split: str, names: list[str], of_saved: Splits, parsing: Parsing) 
             return _with_warning(own, known, data)
         if known or split != "train":
             raise _no_split(split, "the names of the files show", known)
+        _check_not_left_out(split, names, listed, parsing)
         return Chosen(names, ["The names of the files show no splits, so all are read as train."])
     for other in sorted(known.keys() - {split}):
         if shared := data.intersection(known[split], known[other]):
@@ -151,7 +156,27 @@ def _inferred(split: str, names: list[str], of_saved: Splits, parsing: Parsing) 
                 "--exclude, or choose with --include instead of --split.",
                 field=_SPLIT,
             )
-    return _with_warning(known[split], known, data)
+    chosen = _with_warning(known[split], known, data)
+    if len(unlike := split_names.of_each_word(split, sorted(data.intersection(chosen.names)))) > 1:
+        chosen.warnings.append(
+            f"Read together as {split}, though their names differ: {first_of(unlike, _MOST_FILES)}. For one of them, "
+            "add --include."
+        )
+    return chosen
+
+
+def _check_not_left_out(split: str, names: list[str], listed: list[str], parsing: Parsing) -> None:
+    """Where ``include`` and ``exclude`` leave nothing of a split, the other files do not take its place."""
+    if len(names) == len(listed):
+        return
+    plain = replace(parsing, include=())
+    data = {name for name in listed if choosing.may_hold_samples(name, plain)}
+    if own := split_names.of_words(listed, data).get(split):
+        raise InvalidDataset(
+            f"--include and --exclude leave none of the split {split!r}, which has {first_of(own, _MOST_FILES)}. For "
+            "the files that they leave, give no --split.",
+            field=_SPLIT,
+        )
 
 
 def _with_warning(chosen: list[str], known: Splits, data: set[str]) -> Chosen:

@@ -54,6 +54,12 @@ def named(split: str, names: Iterable[str], known: Splits) -> list[str]:
     return [name for name in names if name not in taken and word.search(name)]
 
 
+def of_each_word(split: str, names: Sequence[str]) -> list[str]:
+    """The first file with each of the words that mean this split, such as ``dev`` and ``validation``."""
+    firsts = {splits.word_of(name): name for name in reversed(names)}
+    return sorted(name for word, name in firsts.items() if _SPLIT_OF_WORD.get(word) == split)
+
+
 def _grouped(names: Iterable[str], splits_of: Callable[[str], Iterable[str]]) -> Splits:
     found = defaultdict(list)
     for name in names:
@@ -88,7 +94,7 @@ def _by_file(name: str) -> frozenset[str]:
 
 
 def _by_any_spelling(name: str) -> frozenset[str]:
-    return _splits_of([splits.word_of(name)])
+    return _splits_of([splits.word_of(name) or splits.joined_word_of(name)])
 
 
 def _splits_of(words: Iterable[str]) -> frozenset[str]:
