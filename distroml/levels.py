@@ -299,6 +299,8 @@ _T = TypeVar("_T")
 _Prepared = TypeVar("_Prepared", bound="Preparation")
 _METADATA: Final = 10
 """The level from which images have the fields of a metadata.csv beside them."""
+_PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
+"""Formats that only ``prepare`` writes, and that no order names."""
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -389,7 +391,7 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
 
 def unreadable(level: int, format: str, settings: Container[str]) -> str:
     """Why older nodes of a cluster at ``level`` could not read a dataset with such an index; empty if they can."""
-    if level < VALUES["parsing.format"].get(format, FIRST):
+    if level < (VALUES["parsing.format"] | _PREPARED_FORMATS).get(format, FIRST):
         what, instead = f"of the format {format}", ""
     elif level < _METADATA and "metadata" in settings:
         what, instead = "with metadata", ", or leave the metadata out with --exclude"

@@ -16,7 +16,7 @@ from distroml.datasets import Parsing
 from distroml.errors import FilesAway, FilesLost, InvalidDataset, OutcomeUnknown, Unavailable
 from distroml.model import Job
 from distroml.model.dataset_tasks import DatasetTask
-from distroml.runtime.datasets.index import Index
+from distroml.runtime.datasets.index import PREPARED, Index
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.opening import open_store
 from distroml.runtime.registry import finishing, results
@@ -131,6 +131,12 @@ async def test_older_nodes_get_no_version_that_they_cannot_read(
     await rig.round()
     assert (rig.task.status, rig.log.state.datasets) == ("failed", {})
     assert "distroml upgrade finish" in rig.task.reason
+
+
+def test_nor_one_that_was_prepared_in_a_format_that_they_lack() -> None:
+    assert "of the format samples" in levels.unreadable(9, PREPARED, {})
+    assert not levels.unreadable(10, PREPARED, {})
+    assert not levels.unreadable(9, "tokens", {})
 
 
 async def test_patience_has_a_limit(rig: Rig) -> None:
