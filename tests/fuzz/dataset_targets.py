@@ -1,4 +1,4 @@
-"""The index of a dataset, its parts, and files of lines."""
+"""The index of a dataset, its parts, files of lines, and filters."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import gzip
 import io
 import posixpath
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
+import numpy as np
 import zstandard
 from msgspec.structs import replace
 
@@ -21,6 +23,7 @@ from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.parts import Part, decode_part, encode_part
 from distroml.runtime.datasets.indexing.planning import Plan
 from distroml.runtime.datasets.indexing.scanning import scan
+from distroml.runtime.datasets.queries import filter_syntax, filters
 from distroml.runtime.datasets.stores.interface import Listed, Range
 from tests.fuzz.target import Target, caught
 
@@ -112,7 +115,41 @@ def _lines() -> Iterator[bytes]:
         yield from (data + b"\n" * more for more in range(3))
 
 
+_FILTERS: Final = (
+    b"0 < n <= 1.5e3 and not (text = 'a\\n' OR n <> -1_000)",
+    b"text not in ['a', \"b\"] and 'a' in tags and len(`meta`.lang) >= 2 and 1 in row",
+    b"timestamp(day) < '2024-05-01T12:00+02:00' or day >= '2024-05-01' or meta.x is not null",
+    b"label == 'cat' and score <= 0.1 and fine and fine != false",
+)
+_HINTS: Final[dict[str, filters.Hint]] = {"day": "time", "score": "float16", "label": {"cat": 0}}
+_SAMPLE: Final = {
+    "n": 1,
+    "text": "é",
+    "tags": ["a", None],
+    "meta": {"lang": "en"},
+    "row": np.arange(3),
+    "day": "2024-05-01",
+    "label": 0,
+    "score": 0.5,
+    "fine": True,
+}
+
+
+def dataset_filter(data: bytes) -> None:
+    """A filter is refused, does not fit a sample, or says true, false or null of it."""
+    if tree := caught(
+        lambda data: filter_syntax.parse(data.decode(errors="replace")), data, InvalidDataset
+    ):
+        names = filter_syntax.names_in(tree)
+        assert names
+        for sample in (_SAMPLE, {}, *(dict.fromkeys(names, one) for one in _SAMPLE.values())):
+            with suppress(filters.Mismatch):
+                found = filters.condition(tree, _HINTS)(sample)
+                assert found is None or type(found) is bool
+
+
 TARGETS: Final = (
+    Target("dataset_filter", dataset_filter, lambda: list(_FILTERS), 1),
     Target(
         "dataset_index",
         dataset_index,
