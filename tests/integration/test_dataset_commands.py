@@ -235,6 +235,10 @@ def test_the_registry_gives_every_file_to_one_rank(
     assert sorted(shares) == [*(files[at : at + 3] for at in range(0, 15, 3)), files[15:]]
     assert registry.get_shard("grouped", worker_rank=0, world_size=1) == files
 
+    done(client, client.add_dataset("odd", place, filter="number in [1, 3]", workers=1))
+    with pytest.warns(UserWarning, match="odd@1 has .* a filter, and get_shard gives whole files"):
+        assert set(files[:2]) <= set(registry.get_shard("odd", worker_rank=0, world_size=1))
+
 
 def test_the_command_line_needs_no_numpy(shared: Path, tmp_path: Path) -> None:
     hidden = f"import sys; sys.modules.update(dict.fromkeys({sorted(FOR_TRAINING)}))"
