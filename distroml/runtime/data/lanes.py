@@ -19,11 +19,17 @@ import numpy as np
 
 from distroml.datasets import Lanes
 from distroml.errors import NotBuilt
+from distroml.runtime.data import paging
 from distroml.runtime.data.keyed import Numbers, hashed, key_of, permuted
 from distroml.runtime.data.sizing import SEQUENTIAL, SHUFFLED, USUAL_LANES
+from distroml.runtime.data.sums import PrefixSums
 
 KEPT_EPOCHS = 2
 """Reading ahead crosses into the next epoch."""
+KEPT_PIECES = 2**18
+"""Of an epoch's order, for all lanes together. A longer lane is ordered again when its reader leaves the part that is kept."""
+ORDERED_PIECES = 2**16
+"""Lanes are ordered together up to about so many pieces."""
 OPENING_GROUPS, OPENING_TURNS = 4, 16
 """A run opens its lanes in so many groups, one after the other, each for so many turns. Its first batch then waits for few
 chunks; the price is that its first 1,024 samples come from 16 places at a time instead of 64."""
@@ -43,14 +49,42 @@ def file_axis(files: int, digest: str) -> Numbers:
     return np.argsort(hashed(np.arange(files), key_of(SHUFFLED, "axis", digest)))
 
 
-class _Epoch:
-    """The pieces of all lanes in the order of one epoch. A lane is as it lies on the axis until it is first read."""
+class _Axis:
+    """The chunks as they lie on the axis, worked out from their files. A chunk's **place** is its number there."""
 
-    def __init__(self, begins: Numbers, lanes: int) -> None:
-        self.is_ordered = np.zeros(lanes, dtype=bool)
-        self.pieces = np.empty_like(begins)
-        self.begins = begins.copy()
-        self.window_begins, self.window_ends = np.empty_like(begins), np.empty_like(begins)
+    def __init__(self, ids: PrefixSums, chunk_files: Numbers, files: Numbers) -> None:
+        counts = np.zeros(len(files), np.int64)
+        for block in paging.blocks(chunk_files):
+            counts[block[0] : block[-1] + 1] += np.bincount(block - block[0])
+        firsts = _begins(counts)
+        self._ids, self._first_chunks = ids, firsts[files]
+        self._first_places = _begins(counts[files])
+        self._begins = _begins(np.diff(ids.before(firsts))[files])
+
+    def chunks_at(self, places: Numbers) -> Numbers:
+        files = np.searchsorted(self._first_places, places, "right") - 1
+        return self._first_chunks[files] + places - self._first_places[files]
+
+    def samples_at(self, points: Numbers) -> tuple[Numbers, Numbers]:
+        """The id of the sample at each point of the axis, and the place of its chunk."""
+        files = np.searchsorted(self._begins, points, "right") - 1
+        chunks = self._first_chunks[files]
+        ids = self._ids.before(chunks) + points - self._begins[files]
+        return ids, self._first_places[files] + self._ids.find(ids) - chunks
+
+
+class _Pieces(NamedTuple):
+    """Pieces in the order of an epoch, lane after lane. They begin and end at points of the axis."""
+
+    begins: Numbers
+    chunks: Numbers
+    first_ids: Numbers
+    window_begins: Numbers
+    window_ends: Numbers
+    """0 where not all of the window is here."""
+
+    def at(self, points: Numbers) -> Numbers:
+        return np.searchsorted(self.begins, points, "right") - 1
 
 
 class LaneOrder:
@@ -59,8 +93,8 @@ class LaneOrder:
     A **piece** is the part of a chunk that lies in one lane: mostly all of it.
 
     Args:
-        chunk_rows: samples of each chunk, in the order of their ids.
-        chunk_files: the file of each chunk.
+        chunk_rows: samples of each chunk, in the order of their ids; or their sums.
+        chunk_files: the file of each chunk, ascending.
 
     Raises:
         NotBuilt: ``lanes`` names an order that this version does not know.
@@ -68,7 +102,7 @@ class LaneOrder:
 
     def __init__(
         self,
-        chunk_rows: Numbers,
+        chunk_rows: Numbers | PrefixSums,
         chunk_files: Numbers,
         files: int,
         digest: str,
@@ -77,30 +111,32 @@ class LaneOrder:
     ) -> None:
         if lanes.order not in (SHUFFLED, SEQUENTIAL):
             raise NotBuilt(f"This version does not know the order '{lanes.order}'; upgrade it.")
-        self.samples, self.lanes = int(chunk_rows.sum()), lanes.count
+        self._ids = chunk_rows if isinstance(chunk_rows, PrefixSums) else PrefixSums(chunk_rows)
+        self.samples, self.lanes = self._ids.total, lanes.count
         self._words, self._window = (lanes.order, digest, seed), lanes.window_chunks
         self._shuffles = lanes.order == SHUFFLED
         self._lane_at = _bit_reversed(lanes.count)
         share, extra = divmod(self.samples, lanes.count)
         self._lane_begins = _begins(share + (self._lane_at < extra))
         axis = file_axis(files, digest) if self._shuffles else np.arange(files)
-        self._cut(chunk_rows, _chunks_along(axis, chunk_files))
+        self._axis = _Axis(self._ids, chunk_files, axis)
+        self._cut()
         opening = OPENING_TURNS * lanes.count
         is_large = USUAL_LANES <= lanes.count <= len(chunk_rows) and opening <= self.samples
         self._opening = opening if is_large else 0
         """The positions of the first epoch at which the lanes are opened."""
-        self._epochs: dict[int, _Epoch] = {}
+        self._epochs: dict[int, _Pieces] = {}
 
-    def _cut(self, chunk_rows: Numbers, along: Numbers) -> None:
-        """Lay the chunks ``along`` the axis, and cut them where a lane ends."""
-        chunk_begins = _begins(chunk_rows[along])
-        borders = np.sort(np.concatenate([chunk_begins, self._lane_begins]), kind="stable")
-        borders = borders[np.diff(borders, prepend=-1) > 0]
-        self._begins, self._rows = borders[:-1], np.diff(borders)
-        places = np.searchsorted(chunk_begins, self._begins, "right") - 1
-        self._chunks = along[places]
-        self._first_ids = _begins(chunk_rows)[self._chunks] + self._begins - chunk_begins[places]
-        self._first_pieces = np.searchsorted(self._begins, self._lane_begins)
+    def _cut(self) -> None:
+        """Find the first and the last sample of each lane, and count the pieces between them."""
+        begins, ends = self._lane_begins[:-1], self._lane_begins[1:]
+        self._first_ids, self._first_places = self._axis.samples_at(
+            np.minimum(begins, self.samples - 1)
+        )
+        self._last_ids, last_places = self._axis.samples_at(ends - 1)
+        self._counts = np.where(begins < ends, last_places - self._first_places + 1, 0)
+        self._first_pieces = _begins(self._counts)
+        self._kept = np.minimum(self._counts, max(self._window, KEPT_PIECES // self.lanes))
 
     def lanes_at(self, draws: Numbers) -> Numbers:
         """The lane of each draw; those count on through the epochs."""
@@ -122,62 +158,97 @@ class LaneOrder:
         first ones of a run and the last one of an epoch, may give it a few samples of its neighbours.
         """
         first, end = shard * self.lanes // shards, -(-(shard + 1) * self.lanes // shards)
-        chunks = self._chunks[self._first_pieces[first] : self._first_pieces[end]]
-        distinct: Numbers = chunks[np.diff(chunks, prepend=-1) != 0]
-        return distinct
+        lanes = first + np.flatnonzero(self._counts[first:end])
+        if not len(lanes):
+            return lanes
+        ends = self._first_places[lanes] + self._counts[lanes]
+        return self._axis.chunks_at(np.arange(self._first_places[lanes[0]], ends[-1]))
 
     def locate(self, epoch: int, positions: Numbers) -> Located:
         """The samples at these positions of an epoch."""
         turns, slots = np.divmod(positions if epoch else self._opened(positions), self.lanes)
         lanes = self._lane_at[slots]
-        table = self._ordered(epoch, lanes)
-        places = self._lane_begins[lanes] + turns
-        at = np.searchsorted(table.begins, places, "right") - 1
-        begins, ends = table.window_begins[at], table.window_ends[at]
-        last = (turns + ends - 1 - places) * self.lanes + slots
-        reach = (last if epoch else np.maximum(last, self._opening - 1)) - positions
+        points = self._lane_begins[lanes] + turns
         if self._shuffles:
-            keys = hashed(begins, key_of(*self._words, epoch, "samples"))
-            places = begins + permuted(places - begins, ends - begins, keys)
-            at = np.searchsorted(table.begins, places, "right") - 1
-        pieces = table.pieces[at]
-        ids = self._first_ids[pieces] + places - table.begins[at]
-        return Located(ids, self._chunks[pieces], reach)
+            ids, chunks, ends = self._shuffled(epoch, lanes, points)
+        else:
+            ids, chunks = points, self._ids.find(points)
+            ends = np.minimum(self._ids.before(chunks + 1), self._lane_begins[lanes + 1])
+        last = (turns + ends - 1 - points) * self.lanes + slots
+        reach = (last if epoch else np.maximum(last, self._opening - 1)) - positions
+        return Located(ids, chunks, reach)
 
-    def _ordered(self, epoch: int, lanes: Numbers) -> _Epoch:
+    def _shuffled(self, epoch: int, lanes: Numbers, points: Numbers) -> Numbers:
+        """Three rows: id and chunk of the sample that the epoch has at each point, and where its window ends."""
+        table, key = self._table_of(epoch), key_of(*self._words, epoch, "samples")
+        found, pending = np.empty((3, len(points)), np.int64), np.arange(len(points))
+        while len(pending):
+            wanted = points[pending]
+            at = table.at(wanted)
+            begins, ends = table.window_begins[at], table.window_ends[at]
+            is_here = (begins <= wanted) & (wanted < ends)
+            wanted, begins, ends = wanted[is_here], begins[is_here], ends[is_here]
+            drawn = begins + permuted(wanted - begins, ends - begins, hashed(begins, key))
+            at = table.at(drawn)
+            ids = table.first_ids[at] + drawn - table.begins[at]
+            found[:, pending[is_here]] = ids, table.chunks[at], ends
+            if len(pending := pending[~is_here]):
+                self._keep(table, epoch, lanes[pending], points[pending])
+        return found
+
+    def _table_of(self, epoch: int) -> _Pieces:
         if (table := self._epochs.get(epoch)) is None:
             if len(self._epochs) >= KEPT_EPOCHS:
                 del self._epochs[next(iter(self._epochs))]
-            table = self._epochs[epoch] = _Epoch(self._begins, self.lanes)
-        if len(new := lanes[~table.is_ordered[lanes]]):
-            self._order_lanes(table, epoch, np.flatnonzero(np.bincount(new)))
+            begins = np.repeat(self._lane_begins[:-1], self._kept)
+            table = self._epochs[epoch] = _Pieces(begins, *np.zeros((4, len(begins)), np.int64))
         return table
 
-    def _order_lanes(self, table: _Epoch, epoch: int, lanes: Numbers) -> None:
-        """Put the pieces of these lanes into the epoch's order, and group them into windows."""
-        counts = np.diff(self._first_pieces)[lanes]
-        lane_of = np.repeat(lanes, counts)
-        firsts = np.repeat(_begins(counts)[:-1], counts)
-        turns = np.arange(len(lane_of)) - firsts
-        slots = pieces = self._first_pieces[lane_of] + turns
-        if self._shuffles:
-            keys = hashed(slots, key_of(*self._words, epoch, "chunks"))
-            pieces = slots[np.lexsort((keys, lane_of))]
-        rows = self._rows[pieces]
+    def _keep(self, table: _Pieces, epoch: int, lanes: Numbers, points: Numbers) -> None:
+        """Fill the table's part for each of these lanes, from the window with the first of its points on."""
+        ascending = np.argsort(points)
+        lanes, firsts = np.unique(lanes[ascending], return_index=True)
+        points = points[ascending[firsts]]
+        groups = _begins(self._counts[lanes])[:-1] // ORDERED_PIECES
+        for own in np.split(np.arange(len(lanes)), np.flatnonzero(np.diff(groups)) + 1):
+            some, kept = lanes[own], self._kept[lanes[own]]
+            pieces = self._ordered(epoch, some)
+            ends = _begins(self._counts[some])[1:]
+            firsts = pieces.at(pieces.window_begins[pieces.at(points[own])])
+            firsts = np.minimum(firsts, ends - kept)
+            taken, slots = _runs(firsts, kept), _runs(_begins(self._kept)[some], kept)
+            is_whole = (pieces.at(pieces.window_begins[taken]) >= np.repeat(firsts, kept)) & (
+                pieces.at(pieces.window_ends[taken] - 1) < np.repeat(firsts + kept, kept)
+            )
+            for column, values in zip(table, pieces, strict=True):
+                column[slots] = values[taken]
+            table.window_ends[slots[~is_whole]] = 0
+
+    def _ordered(self, epoch: int, lanes: Numbers) -> _Pieces:
+        """All pieces of these lanes in the epoch's order, grouped into windows."""
+        counts = self._counts[lanes]
+        lane_of, borders = np.repeat(lanes, counts), _begins(counts)
+        chunks = self._axis.chunks_at(_runs(self._first_places[lanes], counts))
+        first_ids, end_ids = self._ids.before(chunks), self._ids.before(chunks + 1)
+        first_ids[borders[:-1]] = self._first_ids[lanes]
+        end_ids[borders[1:] - 1] = self._last_ids[lanes] + 1
+        key = key_of(*self._words, epoch, "chunks")
+        order = np.argsort(hashed(_runs(self._first_pieces[lanes], counts), key))
+        order = order[np.argsort(lane_of[order], kind="stable")]
+        chunks, first_ids, rows = chunks[order], first_ids[order], (end_ids - first_ids)[order]
         before = _begins(rows)
-        begins = self._lane_begins[lane_of] + before[:-1] - before[firsts]
+        begins = before[:-1] + np.repeat(self._lane_begins[lanes] - before[borders[:-1]], counts)
+        turns = _runs(np.zeros_like(counts), counts)
         opening = np.flatnonzero(self._opens_window(epoch, lane_of, turns))
-        sizes = np.diff(opening, append=len(slots))
-        table.pieces[slots], table.begins[slots] = pieces, begins
-        table.window_begins[slots] = np.repeat(begins[opening], sizes)
-        table.window_ends[slots] = np.repeat((begins + rows)[opening + sizes - 1], sizes)
-        table.is_ordered[lanes] = True
+        sizes = np.diff(opening, append=len(turns))
+        window_ends = np.repeat((begins + rows)[opening + sizes - 1], sizes)
+        return _Pieces(begins, chunks, first_ids, np.repeat(begins[opening], sizes), window_ends)
 
     def _opens_window(self, epoch: int, lanes: Numbers, turns: Numbers) -> Numbers:
         """Whether the piece that has its lane's ``turns[i]``-th turn begins a window."""
         # Lanes change their windows at different times, so that fetches are spread over the epoch.
         shifts = hashed(lanes, key_of(*self._words, epoch, "windows")) % np.uint64(self._window)
-        is_long = np.diff(self._first_pieces)[lanes] > self._window
+        is_long = self._counts[lanes] > self._window
         opens = (turns == 0) | (is_long & ((turns + shifts.astype(np.int64)) % self._window == 0))
         if epoch == 0:  # windows grow from one chunk, so that a run starts after few fetches
             opens |= (turns < self._window) & (turns & (turns - 1) == 0)
@@ -197,8 +268,7 @@ def _bit_reversed(count: int) -> Numbers:
     return numbers
 
 
-def _chunks_along(axis: Numbers, chunk_files: Numbers) -> Numbers:
-    """The chunks of the files on ``axis``, one file after the other."""
-    counts = np.bincount(chunk_files, minlength=len(axis))
-    offsets = _begins(counts)[axis] - _begins(counts[axis])[:-1]
-    return np.repeat(offsets, counts[axis]) + np.arange(len(chunk_files))
+def _runs(firsts: Numbers, counts: Numbers) -> Numbers:
+    """``counts[i]`` numbers from ``firsts[i]`` on, for each i."""
+    begins = _begins(counts)
+    return np.repeat(firsts - begins[:-1], counts) + np.arange(begins[-1])

@@ -48,7 +48,7 @@ def read_by(index: Index, lanes: Lanes, hosts: tuple[str, ...]) -> Mapping[str, 
     """What is read where ``hosts[s]`` computes logical shard s. A file at the border of two shards may be on two hosts."""
     chunks = index.chunks
     # The seed orders the chunks within a lane, and moves none to another.
-    order = LaneOrder(chunks["rows"], chunks["file"], len(index.names), index.digest, 0, lanes)
+    order = LaneOrder(index.ids, chunks["file"], len(index.names), index.digest, 0, lanes)
     by_host: dict[str, list[Numbers]] = {}
     for shard, host in enumerate(hosts):
         by_host.setdefault(host, []).append(order.chunks_of_shard(shard, len(hosts)))

@@ -1,18 +1,24 @@
-"""The index of a dataset: its files, and the chunks that they are cut into. Pure.
+"""The index of a dataset: its files, and the chunks that they are cut into.
 
 A **chunk** is a run of whole samples of about a MiB: the unit of order, fetch, hash and cache. The index has a row for each
 chunk and none for a sample, whose place in its chunk is found when that is read. It says nothing of where the files lie,
 so the same files have the same digest, and the same order, on a disk and in a bucket.
 
 Samples are numbered from 0 through the files in the order of their names. That number is a sample's **id**.
+
+Ten million chunks take 500 MiB, so a reader maps a large table of them from a temporary file. Who goes through all of it
+uses ``paging.blocks``, and who looks up rows hands their pages back.
 """
 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any, Final, TypeVar, get_args
 
 import msgspec
@@ -24,6 +30,8 @@ from numpy.typing import NDArray
 
 from distroml.datasets import Extent, FormatName
 from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.runtime.data import paging
+from distroml.runtime.data.sums import PrefixSums
 from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
@@ -44,10 +52,15 @@ _ALWAYS_UNPACKED_BYTES: Final = 2**27
 _MAX_RATIO: Final = 256
 """Hashes do not shrink, so no large index packs so well."""
 _MAX_SUM: Final = 2.0**62
+_FIXMAP: Final = 0x80
+_FIXARRAY: Final = 0x90
+_BINS: Final = ((0xC4, 1), (0xC5, 2), (0xC6, 4))
+"""MessagePack's markers of bytes, and how many bytes their length then has."""
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _NO_PARTS: Final = frozenset({"", ".", ".."})
 
 T = TypeVar("T")
+_Join = Callable[[Iterable[bytes]], memoryview]
 
 FILE_ROW: Final = np.dtype(
     [
@@ -138,7 +151,15 @@ class Index:
         summary = self.summary
         fields = tuple(Field(one.name, one.type) for one in summary.fields)
         content = Summary(format=summary.format, fields=fields, settings=summary.settings)
-        return blake3(_plain(self, content)).hexdigest()
+        hasher = blake3()
+        for piece in _plain(self, content):
+            hasher.update(piece)
+        return hasher.hexdigest()
+
+    @cached_property
+    def ids(self) -> PrefixSums:
+        """``first_ids`` in half the memory or less."""
+        return PrefixSums(self.chunks["rows"])
 
     @cached_property
     def first_ids(self) -> NDArray[np.int64]:
@@ -147,28 +168,34 @@ class Index:
 
     @cached_property
     def extent(self) -> Extent:
-        lengths = self.chunks["length"]
+        samples = size_bytes = largest_bytes = 0
+        for block in paging.blocks(self.chunks):
+            samples += int(block["rows"].sum())
+            size_bytes += int(block["length"].sum())
+            largest_bytes = max(largest_bytes, int(block["length"].max()))
         return Extent(
             files=len(self.names),
             chunks=len(self.chunks),
-            samples=int(self.first_ids[-1]),
-            size_bytes=int(lengths.sum()),
-            largest_chunk_bytes=int(lengths.max(initial=0)),
+            samples=samples,
+            size_bytes=size_bytes,
+            largest_chunk_bytes=largest_bytes,
         )
 
     def chunks_of(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
         """The chunk of each sample."""
-        return np.searchsorted(self.first_ids, ids, "right") - 1
+        return self.ids.find(ids)
 
     def samples_by_file(self) -> NDArray[np.int64]:
         firsts = np.searchsorted(self.chunks["file"], np.arange(len(self.names) + 1))
-        return np.diff(self.first_ids[firsts])
+        return np.diff(self.ids.before(firsts))
 
     def place_of(self, sample: int) -> tuple[str, int]:
         """The file of a sample, and its number there, from 0."""
-        file = self.chunks["file"][int(np.searchsorted(self.first_ids, sample, "right")) - 1]
-        first = int(np.searchsorted(self.chunks["file"], file))
-        return self.names[file], sample - int(self.first_ids[first])
+        files = self.chunks["file"]
+        file = files[self.ids.find(np.array([sample]))[0]]
+        first = bisect_left(files, file)  # numpy would copy the column
+        paging.hand_back(files)
+        return self.names[file], sample - int(self.ids.before(np.array([first]))[0])
 
     def span(self, chunk: int) -> Span:
         file, offset, length, _, _, digest = self.chunks[chunk].item()
@@ -201,13 +228,13 @@ class _Packed(Struct, frozen=True, kw_only=True):
     summary: Summary
     names: list[str]
     notes: list[dict[str, Any]]
-    files: list[bytes]
-    chunks: list[bytes]
+    files: list[memoryview]
+    chunks: list[memoryview]
     """Column by column, which packs far better than row by row."""
 
 
 def encode(index: Index) -> bytes:
-    return zstandard.compress(_plain(index, index.summary))
+    return zstandard.compress(b"".join(_plain(index, index.summary)))
 
 
 def decode(data: bytes) -> Index:
@@ -216,9 +243,20 @@ def decode(data: bytes) -> Index:
     Raises:
         InvalidDataset: they are none that this version reads.
     """
+    return _decoded(data, len(data), _in_memory)
+
+
+def decode_stream(read: Callable[[int], bytes], size_bytes: int) -> Index:
+    """The same for a reader, from a stream of so many bytes. A large one is never in memory, and cannot be changed."""
+    spooled = partial(paging.spooled, what="The index of a dataset")
+    return _decoded(SimpleNamespace(read=read), size_bytes, spooled)
+
+
+def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:
     try:
-        packed = unpack(data, _Packed)
-        files, chunks = from_columns(packed.files, FILE_ROW), from_columns(packed.chunks, CHUNK_ROW)
+        packed = _parsed(join(_unpacked(source, size_bytes)), _Packed)
+        files = from_columns(packed.files, FILE_ROW)
+        chunks = from_columns(packed.chunks, CHUNK_ROW, join)
         check_tables(packed.names, files, chunks, packed.notes)
         _check_plain(packed.summary.settings)
         index = Index(packed.summary, packed.names, files, chunks, packed.notes)
@@ -235,36 +273,59 @@ def decode(data: bytes) -> Index:
 
 def unpack(data: bytes, kind: type[T]) -> T:
     """The index, or the part of one, in compressed bytes. Raises one of ``UNDECODABLE``."""
-    limit_bytes = min(MAX_INDEX_BYTES, max(_ALWAYS_UNPACKED_BYTES, _MAX_RATIO * len(data)))
+    return _parsed(_in_memory(_unpacked(data, len(data))), kind)
+
+
+def _unpacked(source: Any, size_bytes: int) -> Iterator[bytes]:
+    limit_bytes = min(MAX_INDEX_BYTES, max(_ALWAYS_UNPACKED_BYTES, _MAX_RATIO * size_bytes))
     try:
         # Piece by piece: a frame may claim any size, and that much would be allocated at once.
-        reader, plain = zstandard.ZstdDecompressor().stream_reader(data), bytearray()
+        reader = zstandard.ZstdDecompressor().stream_reader(source)
         while piece := reader.read(_PIECE_BYTES):
-            plain += piece
-            if len(plain) > limit_bytes:
+            if reader.tell() > limit_bytes:
                 raise ValueError(f"unpacked it has more than {limit_bytes:,} bytes")
+            yield piece
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from None
+
+
+def _in_memory(pieces: Iterable[bytes]) -> memoryview:
+    joined = bytearray()
+    for piece in pieces:
+        joined += piece
+    return memoryview(joined)
+
+
+def _parsed(plain: memoryview, kind: type[T]) -> T:
     if (found := msgspec.msgpack.decode(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
         raise ValueError(
             f"its format is {found}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
         )
-    return msgspec.msgpack.decode(plain, type=kind)
+    parsed = msgspec.msgpack.decode(plain, type=kind)
+    paging.hand_back(plain)
+    return parsed
 
 
 def to_columns(rows: NDArray[np.void]) -> list[bytes]:
     return [rows[name].tobytes() for name in rows.dtype.names or ()]
 
 
-def from_columns(columns: list[bytes], row: np.dtype[np.void]) -> NDArray[np.void]:
+def from_columns(
+    columns: Sequence[bytes | memoryview], row: np.dtype[np.void], join: _Join = _in_memory
+) -> NDArray[np.void]:
     names = row.names or ()
     values = [np.frombuffer(one, row[name]) for name, one in zip(names, columns, strict=True)]
     if len({len(column) for column in values}) > 1:
         raise ValueError("its columns are not of one length")
-    rows = np.zeros(len(values[0]), row)
-    for name, column in zip(names, values, strict=True):
-        rows[name] = column
-    return rows
+
+    def blocks() -> Iterator[bytes]:
+        for parts in zip(*map(paging.blocks, values), strict=True):
+            rows = np.empty(len(parts[0]), row)
+            for name, part in zip(names, parts, strict=True):
+                rows[name] = part
+            yield rows.tobytes()
+
+    return np.frombuffer(join(blocks()), row)
 
 
 def check_tables(
@@ -277,21 +338,24 @@ def check_tables(
             raise ValueError(f"the name {name[:200]!r} {problem}")
     if len(files) != len(names) or any(one >= other for one, other in pairwise(names)):
         raise ValueError("its files are not those of its names, once each and in order")
-    if not _within(files["note"], 0, len(notes) - 1) or not _within(
-        chunks["file"], 0, len(files) - 1
-    ):
-        raise ValueError("it refers to a note or a file that it does not have")
-    if (np.diff(chunks["file"]) < 0).any():
-        raise ValueError("its chunks are not in the order of their files")
     sizes = files["size_bytes"]
-    if not (
-        _in_file(files["shared_offset"], files["shared_length"], sizes)
-        and _in_file(chunks["offset"], chunks["length"], sizes[chunks["file"]])
-    ):
-        raise ValueError("a chunk lies outside of its file")
-    if (chunks["rows"] < 1).any():
-        raise ValueError("a chunk has no samples")
-    if max(chunks[name].sum(dtype=np.float64) for name in ("rows", "length")) > _MAX_SUM:
+    if not _within(files["note"], 0, len(notes) - 1):
+        raise ValueError("it refers to a note that it does not have")
+    if not _in_file(files["shared_offset"], files["shared_length"], sizes):
+        raise ValueError("what chunks share lies outside of their file")
+    last_file, sums = 0, np.zeros(2)
+    for block in paging.blocks(chunks):
+        if not _within(block["file"], 0, len(files) - 1):
+            raise ValueError("it refers to a file that it does not have")
+        if (np.diff(block["file"], prepend=last_file) < 0).any():
+            raise ValueError("its chunks are not in the order of their files")
+        if not _in_file(block["offset"], block["length"], sizes[block["file"]]):
+            raise ValueError("a chunk lies outside of its file")
+        if (block["rows"] < 1).any():
+            raise ValueError("a chunk has no samples")
+        last_file = block["file"][-1]
+        sums += [block[name].sum(dtype=np.float64) for name in ("rows", "length")]
+    if sums.max() > _MAX_SUM:
         raise ValueError("it has more samples or bytes than can be counted")
 
 
@@ -310,13 +374,18 @@ def _in_file(offsets: NDArray[Any], lengths: NDArray[Any], sizes: NDArray[Any]) 
     return _within(offsets, 0, sizes) and _within(lengths, 0, sizes - offsets)
 
 
-def _plain(index: Index, summary: Summary) -> bytes:
-    packed = _Packed(
-        format=WITH_QUERY if "query" in summary.settings else FORMAT,
-        summary=summary,
-        names=index.names,
-        notes=index.notes,
-        files=to_columns(index.files),
-        chunks=to_columns(index.chunks),
-    )
-    return msgspec.msgpack.encode(packed, order="deterministic")
+def _plain(index: Index, summary: Summary) -> Iterator[bytes]:
+    """``_Packed`` in MessagePack, byte for byte as msgspec writes it, but in pieces."""
+    encoded = partial(msgspec.msgpack.encode, order="deterministic")
+    head = {"format": FORMAT, "summary": summary, "names": index.names, "notes": index.notes}
+    yield bytes([_FIXMAP | len(_Packed.__struct_fields__)])
+    for key, value in head.items():
+        yield from (encoded(key), encoded(value))
+    for key, table in (("files", index.files), ("chunks", index.chunks)):
+        names = table.dtype.names or ()
+        yield encoded(key) + bytes([_FIXARRAY | len(names)])
+        for name in names:
+            size_bytes = table[name].nbytes
+            marker, width = next(one for one in _BINS if size_bytes < 256 ** one[1])
+            yield bytes([marker]) + size_bytes.to_bytes(width, "big")
+            yield from (block.copy().tobytes() for block in paging.blocks(table[name]))

@@ -16,6 +16,8 @@ import weakref
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from distroml.runtime.data.paging import WRITE_BYTES
+
 SEGMENT_BYTES = 256 * 1024**2
 """Chunks share files of this size, so that thousands need few descriptors."""
 LARGE_BYTES = 16 * 1024**2
@@ -25,8 +27,6 @@ MAPPED_BYTES = 64 * 1024**2
 """Pages of mapped files are handed back to the kernel's cache when the process has gained so many."""
 
 _ALIGNMENT: Final = 64
-_WRITE_BYTES: Final = 2**16
-"""The kernel caches a file in pieces as large as its writes, and maps a whole piece for one sample."""
 
 Write = Callable[[bytes], None]
 
@@ -58,7 +58,7 @@ class Spilled:
         rest = memoryview(data)
         while rest:
             count = os.pwrite(
-                self._segment.descriptor, rest[:_WRITE_BYTES], self._offset + self._written_bytes
+                self._segment.descriptor, rest[:WRITE_BYTES], self._offset + self._written_bytes
             )
             self._written_bytes += count
             rest = rest[count:]

@@ -67,10 +67,6 @@ class Dataset:
         self.transforms = Transforms(() if transform is None else [transform])
         self.first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
         """The id of each member's first sample, and then the number of all."""
-        self.chunk_ids = np.concatenate(
-            [one.index.first_ids[:-1] + self.first_ids[at] for at, one in enumerate(members)]
-        )
-        """The id of each chunk's first sample."""
         self.collate: Collate = collating.collate_of(() if transform else members)
         """Joins samples into a batch, in the types of their fields; a transform may have changed those."""
         self._epoch = 0
@@ -185,15 +181,14 @@ class _RandomAccess:
 
     def __init__(self, dataset: Dataset) -> None:
         self.pid = os.getpid()
-        self._chunk_ids, self._chunks = dataset.chunk_ids, DecodedChunks(dataset.members)
+        self._chunks = DecodedChunks(dataset.members)
         size_bytes = sum(one.index.extent.size_bytes for one in dataset.members)
         self._sample_bytes = size_bytes / len(dataset)
         self._used_bytes = 0.0
         self._turn = threading.Lock()
 
     def read(self, ids: Numbers) -> list[Any]:
-        keys = np.searchsorted(self._chunk_ids, ids, "right") - 1
-        rows, wanted = (ids - self._chunk_ids[keys]).tolist(), keys.tolist()
+        wanted, rows = (one.tolist() for one in self._chunks.find(ids))
         with self._turn:
             try:
                 chunks = self._chunks.get(wanted)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
 
+from distroml.runtime.data import paging
+from distroml.runtime.data.keyed import Numbers
 from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows, Sample
@@ -57,7 +59,8 @@ class DecodedChunks:
 
     def __init__(self, members: Sequence[Member], *, in_order: bool = False) -> None:
         self._members = members
-        self.first_keys = np.cumsum([0, *(len(one.index.chunks) for one in members)])
+        self._first_keys = np.cumsum([0, *(len(one.index.chunks) for one in members)])
+        self._first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
@@ -71,6 +74,21 @@ class DecodedChunks:
         self._budget = Budget(UNPACKED_BYTES if given is None else given)
         self._decoders = threading.Semaphore(DECODERS)
         waits.announce_reader()
+
+    def find(self, ids: Numbers) -> tuple[Numbers, Numbers]:
+        """The key of each sample's chunk, and its number there. Ids count through the members."""
+        keys, rows = np.empty_like(ids), np.empty_like(ids)
+        for member, own, numbers in _by_member(self._first_ids, ids):
+            sums = self._members[member].index.ids
+            chunks = sums.find(numbers)
+            keys[own], rows[own] = self._first_keys[member] + chunks, numbers - sums.before(chunks)
+        return keys, rows
+
+    def stored_bytes(self, keys: Sequence[int]) -> int:
+        return sum(
+            int(paging.picked(self._members[member].index.chunks["length"], chunks).sum())
+            for member, _, chunks in _by_member(self._first_keys, np.array(keys))
+        )
 
     def hold(self, keys: Iterable[int]) -> None:
         """Keep these chunks until they are released. Those that are not here are fetched, in this order."""
@@ -182,6 +200,7 @@ class DecodedChunks:
         with self._decoders, threads.decoding():
             rows = rows_of(index, chunk, data, shared, keeper)
         self._budget.trim()
+        paging.hand_back(index.chunks)
         renumbering = self._members[member].renumbering
         return _Renumbered(rows, renumbering) if renumbering else rows
 
@@ -197,8 +216,8 @@ class DecodedChunks:
         return data
 
     def _place_of(self, key: int) -> tuple[int, int]:
-        member = int(np.searchsorted(self.first_keys, key, "right")) - 1
-        return member, key - int(self.first_keys[member])
+        member = int(np.searchsorted(self._first_keys, key, "right")) - 1
+        return member, key - int(self._first_keys[member])
 
 
 class _Renumbered:
@@ -211,6 +230,17 @@ class _Renumbered:
         for field, moved in self._renumbering.items():
             sample[field] = labels.renumbered(sample[field], moved)
         return sample
+
+
+def _by_member(firsts: Numbers, numbers: Numbers) -> Iterator[tuple[int, Numbers | slice, Numbers]]:
+    """For numbers that count through the members: each member, where its own are among them, and those from its first on."""
+    if len(firsts) == 2:
+        yield 0, slice(None), numbers
+        return
+    members = np.searchsorted(firsts, numbers, "right") - 1
+    for member in set(members.tolist()):
+        own = np.flatnonzero(members == member)
+        yield member, own, numbers[own] - firsts[member]
 
 
 def _threads_for(member: Member) -> int:

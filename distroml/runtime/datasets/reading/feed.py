@@ -90,7 +90,6 @@ class Feed:
         orders = [member.order(seed) for member in members]
         self._order = MixedOrder(orders, [member.weight for member in members], schedule)
         self._chunks = DecodedChunks(members, in_order=True)
-        self._lengths = np.concatenate([member.index.chunks["length"] for member in members])
         self._shards: tuple[tuple[int, ...], int] = ((), 0)
         self._coming: deque[_Planned] = deque()
         """The present step and those after it whose chunks are held."""
@@ -189,7 +188,7 @@ class Feed:
                 self._needed_until[key] = last
                 self._expiring[last].append(key)
         if new:
-            planned.new_bytes = int(self._lengths[new].sum())
+            planned.new_bytes = self._chunks.stored_bytes(new)
             self._chunks.hold(new)
         self._coming.append(planned)
         return planned
@@ -212,9 +211,8 @@ class Feed:
 
     def _plan(self, steps: range, shards: Sequence[int], count: int) -> Iterator[_Planned]:
         draws = self._order.draws(steps, shards, count)
-        keys = self._chunks.first_keys[draws.members] + draws.chunks
         ids = self._dataset.first_ids[draws.members] + draws.ids
-        rows = ids - self._dataset.chunk_ids[keys]
+        keys, rows = self._chunks.find(ids)
         end = 0
         for step, sizes in zip(steps, draws.sizes, strict=True):
             own = slice(end, end := end + sum(map(abs, sizes)))

@@ -28,7 +28,6 @@ class Member:
         return self.lanes or lanes_for(self.index.extent)
 
     def order(self, seed: int) -> LaneOrder:
-        index, chunks = self.index, self.index.chunks
-        return LaneOrder(
-            chunks["rows"], chunks["file"], len(index.names), index.digest, seed, self.chosen_lanes
-        )
+        index, files = self.index, self.index.chunks["file"]
+        digest = index.digest  # first: the memory that it takes meanwhile then adds to less
+        return LaneOrder(index.ids, files, len(index.names), digest, seed, self.chosen_lanes)
