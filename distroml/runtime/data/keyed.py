@@ -24,9 +24,12 @@ def key_of(*words: str | int) -> np.uint64:
 
 def mixed(values: Keys) -> Keys:
     """``order.mix`` of each value."""
-    values = (values ^ (values >> np.uint64(30))) * np.uint64(MULTIPLIER_1)
-    values = (values ^ (values >> np.uint64(27))) * np.uint64(MULTIPLIER_2)
-    return values ^ (values >> np.uint64(31))
+    values = values ^ (values >> np.uint64(30))
+    values *= np.uint64(MULTIPLIER_1)
+    values ^= values >> np.uint64(27)
+    values *= np.uint64(MULTIPLIER_2)
+    values ^= values >> np.uint64(31)
+    return values
 
 
 def hashed(numbers: Numbers, key: np.uint64) -> Keys:

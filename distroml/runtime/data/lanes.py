@@ -22,7 +22,7 @@ from distroml.errors import NotBuilt
 from distroml.runtime.data import paging
 from distroml.runtime.data.keyed import Numbers, hashed, key_of, permuted
 from distroml.runtime.data.sizing import SEQUENTIAL, SHUFFLED, USUAL_LANES
-from distroml.runtime.data.sums import PrefixSums
+from distroml.runtime.data.sums import PrefixSums, begins_of, runs
 
 KEPT_EPOCHS = 2
 """Reading ahead crosses into the next epoch."""
@@ -56,10 +56,10 @@ class _Axis:
         counts = np.zeros(len(files), np.int64)
         for block in paging.blocks(chunk_files):
             counts[block[0] : block[-1] + 1] += np.bincount(block - block[0])
-        firsts = _begins(counts)
+        firsts = begins_of(counts)
         self._ids, self._first_chunks = ids, firsts[files]
-        self._first_places = _begins(counts[files])
-        self._begins = _begins(np.diff(ids.before(firsts))[files])
+        self._first_places = begins_of(counts[files])
+        self._begins = begins_of(np.diff(ids.before(firsts))[files])
 
     def chunks_at(self, places: Numbers) -> Numbers:
         files = np.searchsorted(self._first_places, places, "right") - 1
@@ -117,7 +117,7 @@ class LaneOrder:
         self._shuffles = lanes.order == SHUFFLED
         self._lane_at = _bit_reversed(lanes.count)
         share, extra = divmod(self.samples, lanes.count)
-        self._lane_begins = _begins(share + (self._lane_at < extra))
+        self._lane_begins = begins_of(share + (self._lane_at < extra))
         axis = file_axis(files, digest) if self._shuffles else np.arange(files)
         self._axis = _Axis(self._ids, chunk_files, axis)
         self._cut()
@@ -135,7 +135,7 @@ class LaneOrder:
         )
         self._last_ids, last_places = self._axis.samples_at(ends - 1)
         self._counts = np.where(begins < ends, last_places - self._first_places + 1, 0)
-        self._first_pieces = _begins(self._counts)
+        self._first_pieces = begins_of(self._counts)
         self._kept = np.minimum(self._counts, max(self._window, KEPT_PIECES // self.lanes))
 
     def lanes_at(self, draws: Numbers) -> Numbers:
@@ -209,14 +209,14 @@ class LaneOrder:
         ascending = np.argsort(points)
         lanes, firsts = np.unique(lanes[ascending], return_index=True)
         points = points[ascending[firsts]]
-        groups = _begins(self._counts[lanes])[:-1] // ORDERED_PIECES
+        groups = begins_of(self._counts[lanes])[:-1] // ORDERED_PIECES
         for own in np.split(np.arange(len(lanes)), np.flatnonzero(np.diff(groups)) + 1):
             some, kept = lanes[own], self._kept[lanes[own]]
             pieces = self._ordered(epoch, some)
-            ends = _begins(self._counts[some])[1:]
+            ends = begins_of(self._counts[some])[1:]
             firsts = pieces.at(pieces.window_begins[pieces.at(points[own])])
             firsts = np.minimum(firsts, ends - kept)
-            taken, slots = _runs(firsts, kept), _runs(_begins(self._kept)[some], kept)
+            taken, slots = runs(firsts, kept), runs(begins_of(self._kept)[some], kept)
             is_whole = (pieces.at(pieces.window_begins[taken]) >= np.repeat(firsts, kept)) & (
                 pieces.at(pieces.window_ends[taken] - 1) < np.repeat(firsts + kept, kept)
             )
@@ -227,18 +227,18 @@ class LaneOrder:
     def _ordered(self, epoch: int, lanes: Numbers) -> _Pieces:
         """All pieces of these lanes in the epoch's order, grouped into windows."""
         counts = self._counts[lanes]
-        lane_of, borders = np.repeat(lanes, counts), _begins(counts)
-        chunks = self._axis.chunks_at(_runs(self._first_places[lanes], counts))
+        lane_of, borders = np.repeat(lanes, counts), begins_of(counts)
+        chunks = self._axis.chunks_at(runs(self._first_places[lanes], counts))
         first_ids, end_ids = self._ids.before(chunks), self._ids.before(chunks + 1)
         first_ids[borders[:-1]] = self._first_ids[lanes]
         end_ids[borders[1:] - 1] = self._last_ids[lanes] + 1
         key = key_of(*self._words, epoch, "chunks")
-        order = np.argsort(hashed(_runs(self._first_pieces[lanes], counts), key))
+        order = np.argsort(hashed(runs(self._first_pieces[lanes], counts), key))
         order = order[np.argsort(lane_of[order], kind="stable")]
         chunks, first_ids, rows = chunks[order], first_ids[order], (end_ids - first_ids)[order]
-        before = _begins(rows)
+        before = begins_of(rows)
         begins = before[:-1] + np.repeat(self._lane_begins[lanes] - before[borders[:-1]], counts)
-        turns = _runs(np.zeros_like(counts), counts)
+        turns = runs(np.zeros_like(counts), counts)
         opening = np.flatnonzero(self._opens_window(epoch, lane_of, turns))
         sizes = np.diff(opening, append=len(turns))
         window_ends = np.repeat((begins + rows)[opening + sizes - 1], sizes)
@@ -255,20 +255,9 @@ class LaneOrder:
         return np.asarray(opens)
 
 
-def _begins(sizes: Numbers) -> Numbers:
-    """Where each of these runs begins if they follow each other, and where the last one ends."""
-    return np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)])
-
-
 def _bit_reversed(count: int) -> Numbers:
     """``range(count)``, a power of two, with the bits of each number reversed."""
     numbers = np.zeros(1, dtype=np.int64)
     while len(numbers) < count:
         numbers = np.concatenate([2 * numbers, 2 * numbers + 1])
     return numbers
-
-
-def _runs(firsts: Numbers, counts: Numbers) -> Numbers:
-    """``counts[i]`` numbers from ``firsts[i]`` on, for each i."""
-    begins = _begins(counts)
-    return np.repeat(firsts - begins[:-1], counts) + np.arange(begins[-1])

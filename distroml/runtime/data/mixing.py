@@ -16,6 +16,7 @@ import numpy as np
 from distroml.runtime.data.keyed import Numbers
 from distroml.runtime.data.lanes import LaneOrder
 from distroml.runtime.data.order import Schedule
+from distroml.runtime.data.sums import runs
 
 STAND_IN_SAMPLES = 2
 """Samples in the batch that a rank without samples computes on. BatchNorm needs more than one."""
@@ -44,10 +45,18 @@ def shares_of(weights: Sequence[float]) -> list[Fraction]:
 
 def drawn_before(position: int, shares: Sequence[Fraction]) -> list[int]:
     """How many of the first ``position`` samples each dataset gives. Each in turn takes its part of what is left."""
-    counts, left = [], Fraction(1)
-    for share in shares:
-        counts.append(int(position * share / left))
-        position, left = position - counts[-1], left - share
+    return _drawn_before(position, _parts_of(shares))
+
+
+def _parts_of(shares: Sequence[Fraction]) -> list[tuple[int, int]]:
+    return [(share / (1 - sum(shares[:at]))).as_integer_ratio() for at, share in enumerate(shares)]
+
+
+def _drawn_before(position: int, parts: Sequence[tuple[int, int]]) -> list[int]:
+    counts = []
+    for numerator, denominator in parts:
+        counts.append(position * numerator // denominator)
+        position -= counts[-1]
     return counts
 
 
@@ -58,6 +67,7 @@ class MixedOrder:
         self, orders: Sequence[LaneOrder], weights: Sequence[float], schedule: Schedule
     ) -> None:
         self._orders, self._shares, self._schedule = orders, shares_of(weights), schedule
+        self._parts = _parts_of(self._shares)
         self._finest = max(order.lanes for order in orders)
 
     def drawn(self, step: int) -> list[int]:
@@ -66,19 +76,17 @@ class MixedOrder:
 
     def draws(self, steps: range, shards: Sequence[int], count: int) -> Draws:
         """What ``shards``, of ``count`` logical shards, read in these steps."""
-        chosen, sizes = [], []
+        firsts, sizes, before = [], [], 0
         for step in steps:
             cursor = self._schedule.cursor(step)
             first, last = self._schedule.span(cursor)
-            batch = self._batch(step)
             spans = [self._schedule.rank_span(cursor, shard, count) for shard in shards]
             stand_in = min(STAND_IN_SAMPLES, last - first)
-            chosen += [
-                batch[:, begin - first : end - first] if end > begin else batch[:, :stand_in]
-                for begin, end in spans
-            ]
+            firsts += [before + begin - first if end > begin else before for begin, end in spans]
             sizes.append([end - begin or -stand_in for begin, end in spans])
-        members, numbers = np.concatenate(chosen, axis=1)
+            before += last - first
+        chosen = runs(np.array(firsts, np.int64), np.abs(np.array(sizes, np.int64)).ravel())
+        members, numbers = self._batches(steps, chosen)
         epochs, ids, chunks, reach_steps = self._located(members, numbers)
         return Draws(members, epochs, ids, chunks, reach_steps, sizes)
 
@@ -88,17 +96,24 @@ class MixedOrder:
         before = cursor.epoch * self._schedule.samples
         return before + begin, before + end
 
-    def _batch(self, step: int) -> Numbers:
-        """Two rows, sorted along the axes: the dataset of each sample, and the number of its draw from that."""
-        begins, ends = (drawn_before(position, self._shares) for position in self._span(step))
-        numbers = [np.arange(begin, end) for begin, end in zip(begins, ends, strict=True)]
-        middles = [
-            (2 * order.lanes_at(drawn) + 1) * (self._finest // order.lanes)
-            for order, drawn in zip(self._orders, numbers, strict=True)
-        ]
+    def _batches(self, steps: range, chosen: Numbers) -> tuple[Numbers, Numbers]:
+        """The dataset of some samples, and the number of their draw from that.
+
+        Args:
+            chosen: their places in these batches, which follow each other and are each sorted along the axes.
+        """
+        borders = [[_drawn_before(one, self._parts) for one in self._span(step)] for step in steps]
+        begins, ends = np.array(borders, np.int64).transpose(1, 2, 0)
+        numbers, ranks = [], []
+        for order, firsts, counts in zip(self._orders, begins, ends - begins, strict=True):
+            numbers.append(runs(firsts, counts))
+            middles = (2 * order.lanes_at(numbers[-1]) + 1) * (self._finest // order.lanes)
+            ranks.append(np.repeat(np.arange(len(steps)) * 2 * self._finest, counts) + middles)
         members = np.repeat(np.arange(len(numbers)), [len(drawn) for drawn in numbers])
-        along = np.argsort(np.concatenate(middles), kind="stable")
-        return np.stack([members[along], np.concatenate(numbers)[along]])
+        # Numbers of 16 bits are sorted by radix, several times as fast.
+        narrow = np.min_scalar_type(len(steps) * 2 * self._finest)
+        along = np.argsort(np.concatenate(ranks).astype(narrow), kind="stable")[chosen]
+        return members[along], np.concatenate(numbers)[along]
 
     def _located(self, members: Numbers, numbers: Numbers) -> Numbers:
         """Four rows: epoch, id, chunk and reach of each draw."""

@@ -12,11 +12,23 @@ from distroml.runtime.data.keyed import Numbers
 
 PLAIN_COUNTS = 2**20
 """Up to here each sum is kept whole, which is the fastest."""
-_SHIFT: Final = 6
+_SHIFTS: Final = range(7)
+
+
+def begins_of(sizes: Numbers) -> Numbers:
+    """Where each of these runs begins if they follow each other, and where the last one ends."""
+    return np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)])
+
+
+def runs(firsts: Numbers, counts: Numbers) -> Numbers:
+    """``counts[i]`` numbers from ``firsts[i]`` on, for each i."""
+    begins = begins_of(counts)
+    return np.repeat(firsts - begins[:-1], counts) + np.arange(begins[-1])
 
 
 class PrefixSums:
-    """Such as the id of each chunk's first sample. Every 64th sum is kept whole, and the others as their distance from it.
+    """Such as the id of each chunk's first sample. Some sums are kept whole, at least every 64th, and the others as
+    their distance from the last of those.
 
     Args:
         counts: each at least 1.
@@ -24,12 +36,11 @@ class PrefixSums:
 
     def __init__(self, counts: NDArray[Any]) -> None:
         self._count = len(counts)
-        self._shift = shift = _SHIFT if len(counts) > PLAIN_COUNTS else 0
         largest = max((int(block.max()) for block in paging.blocks(counts)), default=0)
-        farthest = largest * ((1 << shift) - 1)
-        narrow = np.min_scalar_type(farthest) if farthest < 2**32 else np.dtype(np.int64)
+        shift = min(_SHIFTS, key=lambda one: _distance_type(largest, one).itemsize + 8 / 2**one)
+        self._shift = shift = shift if len(counts) > PLAIN_COUNTS else 0
         self._whole = np.zeros((len(counts) >> shift) + 1, np.int64)
-        self._distances = np.zeros(len(counts) + 1, narrow)
+        self._distances = np.zeros(len(counts) + 1, _distance_type(largest, shift))
         self.total, done = 0, 0
         for block in paging.blocks(counts):
             places = np.arange(done + 1, done + 1 + len(block))
@@ -54,3 +65,8 @@ class PrefixSums:
             further = np.minimum(places + (1 << bit), self._count)
             places = np.where(self.before(further) <= numbers, further, places)
         return places
+
+
+def _distance_type(largest: int, shift: int) -> np.dtype[Any]:
+    farthest = largest * ((1 << shift) - 1)
+    return np.min_scalar_type(farthest) if farthest < 2**32 else np.dtype(np.int64)

@@ -7,7 +7,7 @@ so the same files have the same digest, and the same order, on a disk and in a b
 Samples are numbered from 0 through the files in the order of their names. That number is a sample's **id**.
 
 Ten million chunks take 500 MiB, so a reader maps a large table of them from a temporary file. Who goes through all of it
-uses ``paging.blocks``, and who looks up rows hands their pages back.
+uses ``paging.blocks``, and who looks up rows calls ``Index.hand_back`` afterwards.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ MAX_LONGEST = 20
 """How many of each a summary keeps."""
 
 _PIECE_BYTES: Final = 2**20
+_NAMES_AT_ONCE: Final = 4096
 _ALWAYS_UNPACKED_BYTES: Final = 2**27
 _MAX_RATIO: Final = 256
 """Hashes do not shrink, so no large index packs so well."""
 _MAX_SUM: Final = 2.0**62
 _FIXMAP: Final = 0x80
-_FIXARRAY: Final = 0x90
 _BINS: Final = ((0xC4, 1), (0xC5, 2), (0xC6, 4))
 """MessagePack's markers of bytes, and how many bytes their length then has."""
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -197,6 +197,11 @@ class Index:
         paging.hand_back(files)
         return self.names[file], sample - int(self.ids.before(np.array([first]))[0])
 
+    def hand_back(self) -> None:
+        """The pages of mapped tables that were looked at."""
+        paging.hand_back(self.files)
+        paging.hand_back(self.chunks)
+
     def span(self, chunk: int) -> Span:
         file, offset, length, _, _, digest = self.chunks[chunk].item()
         return Span(self.names[file], int(self.files["size_bytes"][file]), offset, length, digest)
@@ -255,7 +260,7 @@ def decode_stream(read: Callable[[int], bytes], size_bytes: int) -> Index:
 def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:
     try:
         packed = _parsed(join(_unpacked(source, size_bytes)), _Packed)
-        files = from_columns(packed.files, FILE_ROW)
+        files = from_columns(packed.files, FILE_ROW, join)
         chunks = from_columns(packed.chunks, CHUNK_ROW, join)
         check_tables(packed.names, files, chunks, packed.notes)
         _check_plain(packed.summary.settings)
@@ -268,6 +273,7 @@ def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:
             raise ValueError("it names samples that it does not have")
     except UNDECODABLE as error:
         raise InvalidDataset(f"This is not the index of a dataset: {error}.") from None
+    index.hand_back()
     return index
 
 
@@ -377,15 +383,23 @@ def _in_file(offsets: NDArray[Any], lengths: NDArray[Any], sizes: NDArray[Any]) 
 def _plain(index: Index, summary: Summary) -> Iterator[bytes]:
     """``_Packed`` in MessagePack, byte for byte as msgspec writes it, but in pieces."""
     encoded = partial(msgspec.msgpack.encode, order="deterministic")
-    head = {"format": FORMAT, "summary": summary, "names": index.names, "notes": index.notes}
     yield bytes([_FIXMAP | len(_Packed.__struct_fields__)])
-    for key, value in head.items():
-        yield from (encoded(key), encoded(value))
+    yield from map(encoded, ("format", FORMAT, "summary", summary, "names"))
+    yield _array_head(len(index.names))
+    for first in range(0, len(index.names), _NAMES_AT_ONCE):
+        some = index.names[first : first + _NAMES_AT_ONCE]
+        yield encoded(some)[len(_array_head(len(some))) :]
+    yield from map(encoded, ("notes", index.notes))
     for key, table in (("files", index.files), ("chunks", index.chunks)):
         names = table.dtype.names or ()
-        yield encoded(key) + bytes([_FIXARRAY | len(names)])
+        yield encoded(key) + _array_head(len(names))
         for name in names:
             size_bytes = table[name].nbytes
             marker, width = next(one for one in _BINS if size_bytes < 256 ** one[1])
             yield bytes([marker]) + size_bytes.to_bytes(width, "big")
             yield from (block.copy().tobytes() for block in paging.blocks(table[name]))
+
+
+def _array_head(count: int) -> bytes:
+    """What MessagePack has before so many items."""
+    return msgspec.msgpack.encode([None] * count)[: -count or None]

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from distroml.datasets import Extent, Lanes
 from distroml.errors import NotBuilt
+from distroml.runtime.data import lanes as lane_order
+from distroml.runtime.data import paging, sums
 from distroml.runtime.data.keyed import permuted
 from distroml.runtime.data.lanes import LaneOrder
 from distroml.runtime.data.mixing import MixedOrder, drawn_before, shares_of
@@ -72,6 +74,30 @@ def test_batches_are_the_same_for_any_number_of_shards(files, lanes, batch_size,
     whole, cut = mixed.draws(some, [0], 1), mixed.draws(some, range(count), count)
     counts = np.repeat(np.ravel(cut.sizes) > 0, np.abs(np.ravel(cut.sizes)))
     assert cut.ids[counts].tolist() == whole.ids.tolist()
+
+
+@settings(max_examples=40, deadline=None)
+@given(FILES, LANES, st.integers(0, 1), st.integers(1, 20))
+def test_the_order_is_the_same_where_little_of_it_is_kept(files, lanes, epoch, kept):
+    whole = epoch_of(order_of(files, lanes), epoch)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(lane_order, "KEPT_PIECES", kept)
+        patch.setattr(lane_order, "ORDERED_PIECES", kept)
+        patch.setattr(paging, "BLOCK_ROWS", 3)
+        patch.setattr(sums, "PLAIN_COUNTS", 0)
+        order = order_of(files, lanes)
+        for _ in range(2):  # the second time from what the end has left
+            assert np.array_equal(epoch_of(order, epoch), whole)
+
+
+@pytest.mark.parametrize("largest", [1, 300, 2**20, 2**40])
+def test_sums_in_little_memory_are_exact(largest, monkeypatch):
+    monkeypatch.setattr(sums, "PLAIN_COUNTS", 0)
+    counts = np.random.default_rng(0).integers(1, largest + 1, 200)
+    found, begins, places = sums.PrefixSums(counts), np.append(0, counts.cumsum()), np.arange(201)
+    assert found.before(places).tolist() == begins.tolist()
+    assert found.find(begins).tolist() == places.tolist()
+    assert found.find(begins[1:] - 1).tolist() == places[:-1].tolist()
 
 
 def test_digest_seed_and_epoch_each_give_another_order():

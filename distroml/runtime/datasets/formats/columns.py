@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -19,9 +19,12 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
+from distroml.runtime.data.paging import WRITE_BYTES
 from distroml.runtime.datasets.fields import field_of, type_of
 from distroml.runtime.datasets.formats import pictures
+from distroml.runtime.datasets.formats.by_column import ByColumn, Getter
 from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
+from distroml.runtime.datasets.formats.spilling import Sliced
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.value_types import (
@@ -38,15 +41,34 @@ UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
 
 _VARIABLE_TENSOR, _BOOL8 = "arrow.variable_shape_tensor", "arrow.bool8"
 
-Getter = Callable[[int], Any]
+_READ_BYTES: Final = 32
+"""From this mean size on, values in a temporary file are read from it: mapping a page for one takes four times as long.
+Smaller ones share their pages with many."""
+
 Picture = Callable[[bytes], Any]
 
 
-def rows_of(table: pa.Table, constants: Sample, picture: Picture = pictures.pixels_of) -> Rows:
-    """``constants`` are added to each sample. ``picture`` is applied to the files in columns of images."""
-    features = features_of(table.schema)
-    parts = [_Batch(batch, features, constants, picture) for batch in batches_of(table)]
-    return parts[0] if len(parts) == 1 else Joined(parts, [part.rows for part in parts])
+class _How(NamedTuple):
+    picture: Picture
+    file_of: Callable[[pa.Buffer], Sliced | None]
+
+
+def rows_of(
+    table: pa.Table,
+    constants: Sample,
+    picture: Picture = pictures.pixels_of,
+    file_of: Callable[[pa.Buffer], Sliced | None] = lambda buffer: None,
+) -> Rows:
+    """The samples of a table.
+
+    Args:
+        constants: are added to each sample.
+        picture: is applied to the files in columns of images.
+        file_of: the part of a temporary file that a buffer maps, if it does.
+    """
+    features, how, batches = features_of(table.schema), _How(picture, file_of), batches_of(table)
+    parts = [_rows(batch, features, constants, how) for batch in batches]
+    return parts[0] if len(parts) == 1 else Joined(parts, [one.num_rows for one in batches])
 
 
 def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
@@ -109,52 +131,44 @@ def _is_large(column: pa.ChunkedArray) -> bool:
     return bool((compute.max(column).as_py() or 0) >= 2**63)
 
 
-class _Batch:
-    def __init__(
-        self, batch: pa.RecordBatch, features: dict[str, Any], constants: Sample, picture: Picture
-    ) -> None:
-        self._columns = [
-            (name, _getter(column, features.get(name), picture))
-            for name, column in zip(batch.schema.names, batch.columns, strict=True)
-        ]
-        self._constants = constants
-        self.rows: int = batch.num_rows
-        self.size_bytes: int = batch.get_total_buffer_size()
-
-    def __getitem__(self, row: int, /) -> Sample:
-        sample = self._constants.copy()
-        for name, get in self._columns:
-            sample[name] = get(row)
-        return sample
+def _rows(batch: pa.RecordBatch, features: dict[str, Any], constants: Sample, how: _How) -> Rows:
+    getters = {name: _constant(value) for name, value in constants.items()}
+    for name, column in zip(batch.schema.names, batch.columns, strict=True):
+        getters[name] = _getter(column, features.get(name), how)
+    return ByColumn(getters, batch.get_total_buffer_size())
 
 
-def _getter(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+def _constant(value: Any) -> Getter:
+    return lambda row: value
+
+
+def _getter(column: pa.Array, feature: Any, how: _How) -> Getter:
     if types.is_null(column.type):
         return lambda row: None
-    get = _present(column, feature, picture)
+    get = _present(column, feature, how)
     if not column.null_count:
         return get
     is_valid = _validity(column).tobytes()
     return lambda row: get(row) if is_valid[row] else None
 
 
-def _present(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+def _present(column: pa.Array, feature: Any, how: _How) -> Getter:
     """For the rows that are not null."""
     kind = column.type
     if _is_number(kind):
-        return numbers_of(column).item
+        return _items(numbers_of(column))
     if is_text(kind) or is_bytes(kind):
-        return _strings(column)
+        return _strings(column, how)
     if isinstance(kind, pa.BaseExtensionType):
-        return _extended(kind, _getter(column.storage, feature, picture))
+        return _extended(kind, _getter(column.storage, feature, how))
     if types.is_dictionary(kind):
-        value, place = _getter(column.dictionary, feature, picture), numbers_of(column.indices).item
+        value, place = _getter(column.dictionary, feature, how), numbers_of(column.indices).item
         return lambda row: value(place(row))
     if types.is_struct(kind):
-        return _structs(column, feature, picture)
+        return _structs(column, feature, how)
     if is_list(kind) or types.is_map(kind):
-        return _lists(column, feature, picture)
-    return _others(column)
+        return _lists(column, feature, how)
+    return _others(column, how)
 
 
 def _extended(kind: pa.BaseExtensionType, stored: Getter) -> Getter:
@@ -179,7 +193,7 @@ def _tensor(flat: Any, shape: Sequence[int], axes: list[int] | None) -> Any:
     return tensor.tolist() if isinstance(flat, list) else tensor
 
 
-def _strings(column: pa.Array) -> Getter:
+def _strings(column: pa.Array, how: _How) -> Getter:
     """Text or bytes, made when they are asked for: making all at once would touch their memory twice."""
     if types.is_fixed_size_binary(column.type):
         column = column.cast(pa.large_binary())
@@ -190,10 +204,29 @@ def _strings(column: pa.Array) -> Getter:
     is_large = types.is_large_string(column.type) or types.is_large_binary(column.type)
     width = np.dtype(np.int64 if is_large else np.int32)
     bounds = np.frombuffer(offsets, width, len(column) + 1, column.offset * width.itemsize)
-    bound, data = bounds.item, memoryview(values or b"")
+    if file := _file_of(values, len(column), how):
+        at = (bounds.copy() if bounds.nbytes <= WRITE_BYTES else _aligned(bounds)).data
+        if is_text(column.type):
+            return lambda row: file[at[row] : at[row + 1]].decode()
+        return lambda row: file[at[row] : at[row + 1]]
+    at, data = _aligned(bounds).data, memoryview(values or b"")
     if is_text(column.type):
-        return lambda row: str(data[bound(row) : bound(row + 1)], "utf-8")
-    return lambda row: data[bound(row) : bound(row + 1)].tobytes()
+        return lambda row: str(data[at[row] : at[row + 1]], "utf-8")
+    return lambda row: data[at[row] : at[row + 1]].tobytes()
+
+
+def _file_of(values: pa.Buffer | None, rows: int, how: _How) -> Sliced | None:
+    return how.file_of(values) if values and values.size >= _READ_BYTES * rows else None
+
+
+def _items(numbers: NDArray[Any]) -> Getter:
+    """A memoryview gives Python's numbers in half the time of numpy, but knows no float16."""
+    return numbers.item if numbers.dtype == np.float16 else _aligned(numbers).data.__getitem__
+
+
+def _aligned(numbers: NDArray[Any]) -> NDArray[Any]:
+    """A memoryview cannot read others."""
+    return numbers if numbers.flags.aligned else numbers.copy()
 
 
 def without_views(column: pa.Array) -> pa.Array:
@@ -203,10 +236,10 @@ def without_views(column: pa.Array) -> pa.Array:
     return column.cast(pa.large_binary()) if types.is_binary_view(column.type) else column
 
 
-def _structs(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+def _structs(column: pa.Array, feature: Any, how: _How) -> Getter:
     inner = feature if isinstance(feature, dict) else {}
     parts = [
-        (one.name, _getter(column.field(at), inner.get(one.name), picture))
+        (one.name, _getter(column.field(at), inner.get(one.name), how))
         for at, one in enumerate(column.type)
     ]
     if not _is_image(column.type, feature):
@@ -216,23 +249,27 @@ def _structs(column: pa.Array, feature: Any, picture: Picture) -> Getter:
     def image(row: int) -> Any:
         if (data := file(row)) is None:
             raise Broken("it has only the path of its image; save the dataset with images embedded")
-        return picture(data)
+        return how.picture(data)
 
     return image
 
 
-def _lists(column: pa.Array, feature: Any, picture: Picture) -> Getter:
+def _lists(column: pa.Array, feature: Any, how: _How) -> Getter:
     values, bounds = column.values, list_bounds(column)
     if types.is_dictionary(values.type) and _is_number(values.type.value_type):
         values = values.dictionary_decode()
     if _is_number(values.type) and not values.null_count:
         numbers, lengths = numbers_of(values), np.diff(bounds)
+        is_packed = types.is_boolean(values.type)
+        if not is_packed and (file := _file_of(values.buffers()[1], len(column), how)):
+            at, kind = ((bounds + values.offset) * numbers.itemsize).data, numbers.dtype
+            return lambda row: np.frombuffer(file[at[row] : at[row + 1]], kind).copy()
         if len(lengths) and lengths.min() == lengths.max():
             matrix = numbers[bounds[0] : bounds[-1]].reshape(len(lengths), lengths[0])
             return lambda row: matrix[row].copy()
         bound = bounds.item
         return lambda row: numbers[bound(row) : bound(row + 1)].copy()
-    get, bound = _getter(values, _inner(feature), picture), bounds.item
+    get, bound = _getter(values, _inner(feature), how), bounds.item
 
     def listed(row: int) -> list[Any]:
         return [get(at) for at in range(bound(row), bound(row + 1))]
@@ -265,7 +302,7 @@ def _mapping(pairs: list[tuple[Any, ...]]) -> Any:
         return pairs
 
 
-def _others(column: pa.Array) -> Getter:
+def _others(column: pa.Array, how: _How) -> Getter:
     """Times and decimals become what batches can hold: ISO 8601, seconds, numbers."""
     kind = column.type
     if types.is_timestamp(kind) or types.is_date(kind):
@@ -277,7 +314,7 @@ def _others(column: pa.Array) -> Getter:
         seconds: NDArray[Any] = column.to_numpy(zero_copy_only=False) / np.timedelta64(1, "s")
         return seconds.item
     if types.is_time(kind):
-        return _strings(column.cast(pa.string()))
+        return _strings(column.cast(pa.string()), how)
     if types.is_decimal(kind):
         number = int if is_whole_decimal(str(kind)) else float
         return lambda row: number(column[row].as_py())

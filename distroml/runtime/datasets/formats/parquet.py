@@ -124,8 +124,7 @@ class _Footer:
             yield begin, one.total_compressed_size
 
     def open(self, window: _Window, int96_unit: str = "ns") -> pq.ParquetReader:
-        # pyarrow's own allocator maps fresh memory for each thread, which takes a fifth more time.
-        reader = pq.ParquetReader(memory_pool=pa.system_memory_pool())
+        reader = pq.ParquetReader()
         reader.open(
             window,
             metadata=self._metadata,

@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from distroml.runtime.data.paging import WRITE_BYTES
 from distroml.runtime.datasets.formats.columns import batches_of
 from distroml.runtime.datasets.formats.interface import Chunk
+from distroml.runtime.datasets.formats.spilling import Spilled
 
 _OPTIONS = pa.ipc.IpcWriteOptions(use_threads=False, allow_64bit=True)
 
 
-def kept_table(table: pa.Table, chunk: Chunk) -> pa.Table:
+class Kept(NamedTuple):
+    table: pa.Table
+    spilled: Spilled | None = None
+    address: int = 0
+    """Where that is mapped."""
+
+    def file_of(self, buffer: pa.Buffer) -> Spilled | None:
+        return self.spilled and self.spilled.part(buffer.address - self.address, buffer.size)
+
+
+def kept_table(table: pa.Table, chunk: Chunk) -> Kept:
     keeper, size_bytes = chunk.keeper, table.get_total_buffer_size()
     is_as_stored = not keeper.unpacked_bytes and size_bytes <= len(chunk.data) + len(chunk.shared)
     if is_as_stored or keeper.stays(size_bytes):
-        return table
+        return Kept(table)
     batches = batches_of(table)  # if they were joined later, they would be in memory again
 
     def write_to(sink: Any) -> None:
@@ -31,6 +43,19 @@ def kept_table(table: pa.Table, chunk: Chunk) -> pa.Table:
         lambda write: write_to(pa.PythonFile(SimpleNamespace(write=write, closed=False), "w")),
     )
     if spilled is None:
-        return table
-    options = pa.ipc.IpcReadOptions(use_threads=False)
-    return pa.ipc.open_stream(pa.py_buffer(spilled.mapped()), options=options).read_all()
+        return Kept(table)
+    whole = pa.py_buffer(spilled.mapped())
+    mapped = pa.ipc.open_stream(whole, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+    return Kept(_with_thin_columns(mapped), spilled, whole.address)
+
+
+def _with_thin_columns(mapped: pa.Table) -> pa.Table:
+    """Copies into memory as much of the smallest columns as one look at a mapped one would bring there."""
+    columns, left_bytes = mapped.columns, WRITE_BYTES
+    sizes = [column.get_total_buffer_size() for column in columns]
+    for at in sorted(range(len(columns)), key=sizes.__getitem__):
+        if (left_bytes := left_bytes - sizes[at]) < 0:
+            break
+        copies = [one.copy_to(pa.default_cpu_memory_manager()) for one in columns[at].chunks]
+        columns[at] = pa.chunked_array(copies, columns[at].type)
+    return pa.Table.from_arrays(columns, schema=mapped.schema)

@@ -67,6 +67,11 @@ class Spilled:
         begin, end, _ = part.indices(self._size_bytes)
         return os.pread(self._segment.descriptor, max(0, end - begin), self._offset + begin)
 
+    def part(self, offset: int, size_bytes: int) -> Spilled | None:
+        """None if that is not within this one."""
+        is_within = 0 <= offset <= self._size_bytes - size_bytes
+        return Spilled(self._segment, self._offset + offset, size_bytes) if is_within else None
+
     def mapped(self) -> memoryview:
         return memoryview(self._segment.mapped)[self._offset : self._offset + self._size_bytes]
 

@@ -19,10 +19,9 @@ _SMALL_VALUE_BYTES = 8
 
 
 def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
-    table = _only(table, chunk.wanted)
-    return without_left_out(
-        columns.rows_of(kept_table(table, chunk), partitions.constants_of(chunk)), chunk
-    )
+    kept = kept_table(_only(table, chunk.wanted), chunk)
+    rows = columns.rows_of(kept.table, partitions.constants_of(chunk), file_of=kept.file_of)
+    return without_left_out(rows, chunk)
 
 
 def count(table: pa.Table, tally: Tally) -> None:

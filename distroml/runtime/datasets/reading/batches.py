@@ -81,7 +81,7 @@ class Batches:
         )
         try:
             for step in self.steps[worker::workers]:
-                yield self._collate(feed.take(step, [self.rank], self.world_size)[0].samples)
+                yield feed.batch(step, self.rank, self.world_size, self._collate)
         finally:
             feed.close()
 

@@ -26,6 +26,7 @@ from distroml.runtime.datasets.reading.batches import Batches, Collate
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
 from distroml.runtime.datasets.reading.member import Member as Member
 from distroml.runtime.datasets.reading.transforms import Transform, Transforms
+from distroml.runtime.datasets.reading.typed_collate import TypedCollate
 
 WARN_AFTER_BYTES = 2 * 1024**3
 WARN_AT_WASTE = 20
@@ -67,7 +68,7 @@ class Dataset:
         self.transforms = Transforms(() if transform is None else [transform])
         self.first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
         """The id of each member's first sample, and then the number of all."""
-        self.collate: Collate = collating.collate_of(() if transform else members)
+        self.collate: Collate = TypedCollate(() if transform else members)
         """Joins samples into a batch, in the types of their fields; a transform may have changed those."""
         self._epoch = 0
         self._access: _RandomAccess | None = None

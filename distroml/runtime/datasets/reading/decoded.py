@@ -6,8 +6,10 @@ import os
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 import numpy as np
 
@@ -37,8 +39,8 @@ SHARED_BYTES = 64 * 1024**2
 UNPACKED_BYTES = 1024**3
 """What compressed chunks may take in memory, unless the variable says otherwise. The rest goes to temporary files."""
 UNPACKED_VARIABLE = "DISTROML_UNPACKED_BYTES"
-DECODERS = 4
-"""Chunks that are unpacked at a time."""
+DECODERS = min(4, os.cpu_count() or 1)
+"""Chunks that are unpacked at a time. More than there are cores would only touch more memory."""
 
 
 @dataclass(slots=True, eq=False)
@@ -104,6 +106,9 @@ class DecodedChunks:
         """
         self._budget.trim()
         with self._changed:
+            with suppress(KeyError):  # mostly all are held and here
+                if None not in (found := [self._held[key].rows for key in keys]):
+                    return cast(list[Rows], found)
             entries = self._hold(keys)
         if late := deque(entry for entry in entries if entry.rows is None):
             have_come = partial(self._have_come, late)
@@ -200,7 +205,7 @@ class DecodedChunks:
         with self._decoders, threads.decoding():
             rows = rows_of(index, chunk, data, shared, keeper)
         self._budget.trim()
-        paging.hand_back(index.chunks)
+        index.hand_back()
         renumbering = self._members[member].renumbering
         return _Renumbered(rows, renumbering) if renumbering else rows
 

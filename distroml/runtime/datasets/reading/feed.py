@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from operator import getitem
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -14,7 +15,10 @@ from msgspec import Struct
 from distroml.runtime.data.keyed import Numbers
 from distroml.runtime.data.mixing import MixedOrder
 from distroml.runtime.data.order import Schedule
+from distroml.runtime.datasets.formats.by_column import columns_of
+from distroml.runtime.datasets.formats.interface import Rows
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
+from distroml.runtime.datasets.reading.typed_collate import TypedCollate
 from distroml.runtime.datasets.reading.waits import Check
 
 if TYPE_CHECKING:
@@ -23,8 +27,9 @@ if TYPE_CHECKING:
 AHEAD_STEPS = 32
 AHEAD_BYTES = 256 * 1024**2
 """Chunks are fetched for so many steps, but beyond the next one no more than this much before their first use."""
-PLANNED_STEPS, PLANNED_SAMPLES = 32, 16_384
-"""Steps are worked out many at a time, within these limits: for few samples numpy's calls cost more than their work."""
+PLANNED_STEPS, PLANNED_SAMPLES, PLANNED_POSITIONS = 32, 16_384, 2**17
+"""Steps are worked out many at a time, within these limits: for few samples numpy's calls cost more than their work.
+Samples are the reader's own, positions those of all ranks."""
 
 
 class Share(NamedTuple):
@@ -55,14 +60,13 @@ class _Planned:
     step: int
     sizes: list[int]
     ids: Numbers
-    epochs: list[int]
+    epochs: Numbers
     rows: list[int]
     """The number of each sample in its chunk."""
-    slots: list[int]
-    """The place of each sample's chunk in ``keys``."""
     keys: list[int]
-    needed_until: list[int]
-    """The last step that may need each of these chunks."""
+    """Of each sample's chunk."""
+    needed_until: list[tuple[int, int]]
+    """Keys, each with the last step that may need it. Left out is what an earlier step of the same plan has said."""
     new_bytes: int = 0
     """Of the chunks that no earlier step holds."""
 
@@ -93,6 +97,7 @@ class Feed:
         self._shards: tuple[tuple[int, ...], int] = ((), 0)
         self._coming: deque[_Planned] = deque()
         """The present step and those after it whose chunks are held."""
+        self._coming_bytes = 0
         self._planned: Iterator[_Planned] = iter(())
         self._needed_until: dict[int, int] = {}
         self._expiring: defaultdict[int, list[int]] = defaultdict(list)
@@ -101,17 +106,24 @@ class Feed:
         self, step: int, shards: Sequence[int], count: int, check: Check | None = None
     ) -> list[Share]:
         """What ``shards``, of ``count`` logical shards, have of the batch of a step. Raises as ``DecodedChunks.get``."""
-        present = self._go_to(step, (tuple(shards), count))
-        chunks = self._chunks.get(present.keys, check)
-        self._read_ahead()  # only now, so that the first batch has the store to itself
-        samples = [chunks[slot][row] for slot, row in zip(present.slots, present.rows, strict=True)]
-        ids = present.ids
-        samples = self._dataset.transforms.apply(samples, self._seed, present.epochs, ids.tolist())
-        cuts = np.cumsum([0, *map(abs, present.sizes)]).tolist()
+        present, chunks = self._chunks_of(step, shards, count, check)
+        samples, ids = list(map(getitem, chunks, present.rows)), present.ids
+        if (transforms := self._dataset.transforms).functions:
+            samples = transforms.apply(samples, self._seed, present.epochs.tolist(), ids.tolist())
+        cuts = accumulate(map(abs, present.sizes), initial=0)
         return [
             Share(samples[begin:end], ids[begin:end], size < 0)
             for (begin, end), size in zip(pairwise(cuts), present.sizes, strict=True)
         ]
+
+    def batch(self, step: int, shard: int, count: int, collate: Callable[[list[Any]], Any]) -> Any:
+        """One shard's samples, joined. The dataset's own ``collate`` takes those of tables by column, which is faster."""
+        if self._dataset.transforms.functions or not isinstance(collate, TypedCollate):
+            return collate(self.take(step, [shard], count)[0].samples)
+        present, chunks = self._chunks_of(step, [shard], count, None)
+        if (columns := columns_of(chunks, present.rows)) is None:
+            return collate(list(map(getitem, chunks, present.rows)))
+        return collate.columns(columns)
 
     def drawn(self, step: int) -> list[int]:
         """How far each member has come before a step, in samples over all of its epochs."""
@@ -147,9 +159,18 @@ class Feed:
 
     # --- the steps to come -------------------------------------------------------------------------------------
 
+    def _chunks_of(
+        self, step: int, shards: Sequence[int], count: int, check: Check | None
+    ) -> tuple[_Planned, list[Rows]]:
+        present = self._go_to(step, (tuple(shards), count))
+        chunks = self._chunks.get(present.keys, check)
+        self._read_ahead()  # only now, so that the first batch has the store to itself
+        return present, chunks
+
     def _go_to(self, step: int, shards: tuple[tuple[int, ...], int]) -> _Planned:
         coming = self._coming
         if len(coming) > 1 and coming[1].step == step:
+            self._coming_bytes -= coming[0].new_bytes
             self._expire(coming.popleft().step)
         if not coming or coming[0].step != step or shards != self._shards:
             self._seek(step, shards)
@@ -165,13 +186,14 @@ class Feed:
     def _forget(self) -> list[int]:
         held = list(self._needed_until)
         self._coming.clear()
+        self._coming_bytes = 0
         self._needed_until.clear()
         self._expiring.clear()
         return held
 
     def _read_ahead(self) -> None:
         coming = self._coming
-        ahead_bytes = sum(one.new_bytes for one in coming) - coming[0].new_bytes
+        ahead_bytes = self._coming_bytes - coming[0].new_bytes
         while len(coming) < 2 or (len(coming) <= AHEAD_STEPS and ahead_bytes < AHEAD_BYTES):
             if self.end_step is not None and coming[-1].step + self._stride >= self.end_step:
                 return
@@ -180,7 +202,7 @@ class Feed:
     def _take_on(self, planned: _Planned) -> _Planned:
         """Hold the chunks of a step."""
         new = []
-        for key, last in zip(planned.keys, planned.needed_until, strict=True):
+        for key, last in planned.needed_until:
             known = self._needed_until.get(key)
             if known is None:
                 new.append(key)
@@ -189,6 +211,7 @@ class Feed:
                 self._expiring[last].append(key)
         if new:
             planned.new_bytes = self._chunks.stored_bytes(new)
+            self._coming_bytes += planned.new_bytes
             self._chunks.hold(new)
         self._coming.append(planned)
         return planned
@@ -202,8 +225,10 @@ class Feed:
             self._chunks.release(over)
 
     def _plans(self, step: int, shards: Sequence[int], count: int) -> Iterator[_Planned]:
-        own = self._schedule.batch_size * len(shards) // count
-        most, steps = max(1, min(PLANNED_STEPS, PLANNED_SAMPLES // max(1, own))), 1
+        size = self._schedule.batch_size
+        own = max(1, size * len(shards) // count)
+        most = max(1, min(PLANNED_STEPS, PLANNED_SAMPLES // own, PLANNED_POSITIONS // size))
+        steps = 1
         while True:
             block = range(step, step + steps * self._stride, self._stride)
             yield from self._plan(block, shards, count)
@@ -213,19 +238,30 @@ class Feed:
         draws = self._order.draws(steps, shards, count)
         ids = self._dataset.first_ids[draws.members] + draws.ids
         keys, rows = self._chunks.find(ids)
-        end = 0
-        for step, sizes in zip(steps, draws.sizes, strict=True):
-            own = slice(end, end := end + sum(map(abs, sizes)))
-            distinct, slots = np.unique(keys[own], return_inverse=True)
-            reach = np.zeros_like(distinct)
-            np.maximum.at(reach, slots, draws.reach_steps[own])
+        counts = [sum(map(abs, sizes)) for sizes in draws.sizes]
+        step_of = np.repeat(steps, counts)
+        lasts = step_of + draws.reach_steps
+        news = _first_pairs(keys, lasts)
+        news = news[np.lexsort((keys[news], step_of[news]))]
+        needed = list(zip(keys[news].tolist(), lasts[news].tolist(), strict=True))
+        told = pairwise([*np.searchsorted(step_of[news], steps).tolist(), len(news)])
+        spans = pairwise(accumulate(counts, initial=0))
+        for step, sizes, (begin, end), (first, last) in zip(
+            steps, draws.sizes, spans, told, strict=True
+        ):
             yield _Planned(
                 step=step,
                 sizes=sizes,
-                ids=ids[own],
-                epochs=draws.epochs[own].tolist(),
-                rows=rows[own].tolist(),
-                slots=slots.tolist(),
-                keys=distinct.tolist(),
-                needed_until=(step + reach).tolist(),
+                ids=ids[begin:end],
+                epochs=draws.epochs[begin:end],
+                rows=rows[begin:end].tolist(),
+                keys=keys[begin:end].tolist(),
+                needed_until=needed[first:last],
             )
+
+
+def _first_pairs(ones: Numbers, others: Numbers) -> Numbers:
+    """The places at which each pair of values is met first."""
+    order = np.lexsort((others, ones))
+    is_new = (np.diff(ones[order], prepend=-1) != 0) | (np.diff(others[order], prepend=-1) != 0)
+    return order[is_new]
