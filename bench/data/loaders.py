@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 from bench.data.samples import Corpus, Sample
 
 BATCH, SEED = 256, 1
+WEBDATASET = "WebDataset"
 SMALL_LITDATA = "litdata, 1 MB chunks"
 SHUFFLE_BUFFER = 10_000
-"""Of Hugging Face's streaming, as in its guide; its default is 1,000."""
+"""Of Hugging Face's streaming, as in its guide; its default is 1,000. WebDataset gets the same."""
 
 Batches = Iterable[Mapping[str, Any]]
 
@@ -91,6 +92,13 @@ def _mosaic(place: str, cache: Path) -> Batches:
     return batches
 
 
+def _webdataset(place: str, cache: Path) -> Batches:
+    shards = sorted(map(str, Path(place).iterdir()))
+    dataset = imported("webdataset").WebDataset(shards, shardshuffle=len(shards), seed=SEED)
+    batches: Batches = dataset.shuffle(SHUFFLE_BUFFER).decode().batched(BATCH)
+    return batches
+
+
 class _Lines:
     """The dataset that people write themselves: files of JSON Lines in memory maps, and where each line begins."""
 
@@ -143,6 +151,7 @@ PEERS = {
     ),
     "HF mapped Arrow": Loader(("datasets",), (), "arrow", _hugging_face_mapped),
     "mosaicml-streaming": Loader(("streaming",), ("boto3",), "mds", _mosaic),
+    WEBDATASET: Loader(("webdataset",), (), "tar", _webdataset, ("cls", "txt")),
     "DataLoader": Loader(("torch",), (), "jsonl", _data_loader),
 }
 """Those without ``bucket_modules`` read only from a disk."""

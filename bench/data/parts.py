@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bench.data import computing, fetching, reading
+from bench.data import computing, fetching, growth, large_index, reading
 from bench.data.workload import FULL, QUICK, Scale
 from bench.parts import Part, Say, run_parts, with_rounds
 from bench.table import Row
@@ -20,6 +20,8 @@ PARTS: dict[str, Part[Scale]] = {
     "placement": computing.placement,
     "seek": computing.seek,
     "index": computing.index,
+    "growth": growth.measure,
+    "large": large_index.measure,
 }
 
 

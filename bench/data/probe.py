@@ -105,16 +105,14 @@ def _clock(node: int | None) -> Callable[[], float]:
     return lambda: own_s() + exact_cpu_s(node)
 
 
-def main() -> None:
-    """The process."""
-    functions: dict[str, Callable[..., Any]] = {
-        one.__name__: one for one in (read, convert, versions)
-    }
+def serve(*functions: Callable[..., Any]) -> None:
+    """The process: carries out its order with one of these."""
     name, arguments, result = json.loads(sys.argv[1])
-    Path(result).write_text(json.dumps(functions[name](**arguments)))
+    (function,) = (one for one in functions if one.__name__ == name)
+    Path(result).write_text(json.dumps(function(**arguments)))
     if str(arguments.get("side")).startswith("litdata"):
         os._exit(0)  # it may crash at its end while it still downloads
 
 
 if __name__ == "__main__":
-    main()
+    serve(read, convert, versions)

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from bench.data.bucket import Bucket, bucket_at
-from bench.data.loaders import BATCH, OURS, PEERS, SMALL_LITDATA
+from bench.data.loaders import BATCH, OURS, PEERS, SMALL_LITDATA, WEBDATASET
 from bench.data.probe import Reading
 from bench.data.sides import Sides
 from bench.data.workload import Scale, register
@@ -23,6 +23,7 @@ from distroml.local_cluster import LocalCluster
 AS_WELL = 0.5
 """A peer mixes as well if its batches have at least this share of the groups that ours have."""
 SPEED_AIM, START_AIM = Aim("ratio", ">=", 0.9), Aim("ratio", ">=", 2)
+OWN_READER_AIM = Aim("ratio", ">=", 1)
 START_PEER = "litdata"
 FROM_S3 = "jsonl from S3, in a job"
 HOW_TO_GET = "docs/benchmarks.md says how to install the peers, and --peers names their Python"
@@ -152,6 +153,7 @@ def epoch_rows(taken: Taken, note: str) -> list[Row]:
         rows.append(
             row("samples per processor second", side, fastest, SPEED_AIM, "" if rows else note)
         )
+    rows.append(row("beside the format's own reader", "tar", WEBDATASET, OWN_READER_AIM))
     rows += [row("beside each peer", "jsonl", peer) for peer in peers]
     return [*rows, row("with the node", FROM_S3, f"{START_PEER} from S3")]
 

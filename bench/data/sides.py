@@ -1,4 +1,4 @@
-"""Starts ``probe`` for a side: by itself, or as the script of a job."""
+"""Starts ``probe`` or ``costs`` for a side: by itself, or as the script of a job."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ _RESULT = "result.json"
 class Sides:
     """Each process has a new directory, for its cache and whatever else its libraries leave."""
 
-    def __init__(self, bench: Bench[Scale], endpoint: str) -> None:
-        self._bench = bench
-        self.environ = ENVIRON | leading_to(endpoint)
+    def __init__(
+        self, bench: Bench[Scale], endpoint: str | None = None, module: str = "bench.data.probe"
+    ) -> None:
+        self._bench, self._module = bench, module
+        self.environ = ENVIRON | (leading_to(endpoint) if endpoint else {})
         self.scratch = bench.directory / "scratch"
 
     async def files_of(self, kind: str) -> Path:
@@ -110,6 +112,6 @@ class Sides:
         self.scratch.mkdir()
         try:
             order = json.dumps([function, arguments, str(self.scratch / _RESULT)])
-            yield [python, "-m", "bench.data.probe", order]
+            yield [python, "-m", self._module, order]
         finally:
             shutil.rmtree(self.scratch)

@@ -26,12 +26,14 @@ class Scale(Struct, frozen=True, kw_only=True):
     """Of ``fetch``."""
     chunk_bytes: int = 2**20
     """Of ``fetch``, whose shares are no finer than a chunk. All other parts have the default."""
+    shrunk: int = 1
+    """``growth`` and ``large`` have that many times less."""
     peers: str = sys.executable
     """The interpreter that has them."""
 
 
 FULL = Scale(corpus=Corpus(files=16, samples_per_file=8192), rounds=3)
-QUICK = Scale(corpus=Corpus(files=8, samples_per_file=1024), rounds=1, chunk_bytes=2**16)
+QUICK = Scale(corpus=Corpus(files=8, samples_per_file=1024), rounds=1, chunk_bytes=2**16, shrunk=10)
 
 
 def directory_of(bench: Bench[Scale], kind: str) -> Path:

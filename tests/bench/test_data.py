@@ -6,18 +6,22 @@ from pathlib import Path
 
 import pytest
 
-from bench.data import computing, fetching, probe, reading, samples
+from bench.data import computing, fetching, growth, large_index, probe, reading, samples
 from bench.data.loaders import OURS
 from bench.data.probe import Reading
 from bench.data.samples import GROUP, TEXT_CHARACTERS, Corpus, groups_per_batch
 from bench.data.workload import Scale
 from bench.parts import Bench
+from distroml.datasets import Parsing
 from distroml.local_cluster import LocalCluster
+from distroml.runtime.datasets.index import CHUNK_ROW
+from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.stores.local import LocalStore
 from tests.bench import patient_node
 from tests.warm.client import warm
 
 CORPUS = Corpus(files=4, samples_per_file=512)
-SCALE = Scale(corpus=CORPUS, rounds=1, chunk_bytes=2**15)
+SCALE = Scale(corpus=CORPUS, rounds=1, chunk_bytes=2**15, shrunk=100)
 
 
 @pytest.fixture
@@ -59,16 +63,18 @@ def test_ours_is_held_against_the_fastest_peer_that_mixes_as_well() -> None:
         "tar": run(50, 4),
         "litdata": run(500, 2),
         "HF mapped Arrow": run(125, 100),
+        "WebDataset": run(40, 30),
         "DataLoader": run(80, 200),
     }
-    jsonl, _, tar, *each, from_s3 = reading.epoch_rows(taken, "")
+    jsonl, _, tar, own_reader, *each, from_s3 = reading.epoch_rows(taken, "")
     assert (jsonl.peer_name, jsonl.ratio, jsonl.aim_met) == (
         "HF mapped Arrow (100 groups)",
         0.8,
         False,
     )
     assert tar.peer_name == "litdata (2 groups)"
-    assert [row.peer for row in each] == [500, 125, 80]
+    assert [row.peer for row in each] == [500, 125, 40, 80]
+    assert (own_reader.ratio, own_reader.aim_met) == (1.25, True)
     assert (from_s3.peer_name, from_s3.ratio) == ("not measured", None)
 
 
@@ -77,6 +83,36 @@ async def test_a_lost_host_moves_only_what_it_had(bench: Bench[Scale]) -> None:
     assert (spread.ours, files.ours, shards.ours) == (1, 100, 1)
     assert shards.peer is not None
     assert shards.peer > computing.HOSTS / 2
+
+
+@pytest.mark.parametrize("way", growth.WAYS)
+def test_each_way_to_grow_gives_a_dataset(way: str, tmp_path: Path) -> None:
+    growth.WAYS[way].write(2, tmp_path / "files")
+    assert build_index(LocalStore(tmp_path / "files"), Parsing()).extent.samples >= 2
+
+
+@pytest.mark.slow
+async def test_growth_is_measured_at_two_sizes(
+    bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(growth, "WAYS", {"files": growth.WAYS["files"]})
+    rows = await growth.measure(bench)
+    assert [(row.quantity, row.peer_name) for row in rows] == [
+        (f"100 files: {what} to {work}", "10")
+        for work in ("register", "read")
+        for what in ("processor time", "memory")
+    ]
+    assert all(row.ratio for row in rows)
+
+
+@pytest.mark.slow
+async def test_a_rank_holds_less_than_the_table_of_a_large_index(
+    bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_index, "CHUNKS", 4 * 10**6 * SCALE.shrunk)
+    monkeypatch.setattr(large_index, "FILES", [1000 * SCALE.shrunk])
+    memory, _ = await large_index.measure(bench)
+    assert 0 < memory.ours < 4 * 10**6 * CHUNK_ROW.itemsize / 2**20
 
 
 @pytest.mark.integration

@@ -148,9 +148,9 @@ class _Footers:
 
     def parsed(self, data: bytes) -> _Footer:
         with self._turn:
-            if (footer := self._recent.get(data)) is None:
-                footer = _Footer(data)
-                self._recent.put(data, footer, max(len(data), _LEAST_FOOTER_BYTES))
+            footer = self._recent.pop(data) or _Footer(data)
+            # Under these very bytes from now on: an equal copy would be compared in full for each chunk.
+            self._recent.put(data, footer, max(len(data), _LEAST_FOOTER_BYTES))
             return footer
 
 

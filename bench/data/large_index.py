@@ -1,0 +1,115 @@
+"""What the index of 10 TiB costs a rank.
+
+Nobody has the files, so the node is a stand-in: on a node's socket it gives an index with random hashes, and the same MiB for
+every chunk. The rank runs as in any job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socketserver
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from bench.data import costs
+from bench.data.costs import RANKS, Cost
+from bench.data.sides import Sides
+from bench.data.workload import Scale
+from bench.parts import Bench
+from bench.table import Aim, Row, alone
+from distroml.datasets import DatasetVersion, Parsing, PinnedDataset
+from distroml.runtime.data.sizing import lanes_for
+from distroml.runtime.datasets import link_wire as wire
+from distroml.runtime.datasets.index import HASH_BYTES, encode
+from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.link_variable import VARIABLE, Address
+from distroml.runtime.datasets.stores.local import LocalStore
+
+CHUNKS, FILES = 10**7, (1000, 500_000)
+CHUNK = (b'{"text": "%s"}\n' % (b"a" * 243)) * 4096
+AIM = Aim("ours", "<", 200)
+
+Answers = dict[type, bytes]
+
+
+async def measure(bench: Bench[Scale]) -> list[Row]:
+    """With the chunks that the rank has in play."""
+    rows, sides = [], Sides(bench, module=costs.__name__)
+    chunks = CHUNKS // bench.scale.shrunk
+    for files in (one // bench.scale.shrunk for one in FILES):
+        bench.say(what := f"1 of {RANKS} ranks, {chunks:,} chunks of 1 MiB in {files:,} files")
+        with _node(await asyncio.to_thread(_answers, bench.directory, chunks, files)) as link:
+            taken = [
+                Cost(*await sides.of_ours({VARIABLE: link}, "rank"))
+                for _ in range(bench.scale.rounds)
+            ]
+        rows += [
+            alone(f"{what}: memory", [one.peak_mib for one in taken], unit="MiB", aim=AIM),
+            alone(f"{what}: processor time", [one.cpu_s for one in taken]),
+        ]
+    return rows
+
+
+def _answers(directory: Path, chunks: int, files: int) -> Answers:
+    (file := directory / "chunk.jsonl").write_bytes(CHUNK)
+    one = build_index(LocalStore(file), Parsing(chunk_bytes=2 * len(CHUNK)))
+    index = replace(
+        one,
+        names=[
+            f"crawl/2024-10/train/part-{number:07}-of-{files:07}.jsonl" for number in range(files)
+        ],
+        files=one.files.repeat(files),
+        chunks=one.chunks.repeat(chunks),
+    )
+    index.chunks["file"], places = np.divmod(np.arange(chunks), chunks // files)
+    index.chunks["offset"] = places * len(CHUNK)
+    index.chunks["hash"] = np.frombuffer(
+        np.random.default_rng(0).bytes(chunks * HASH_BYTES), f"V{HASH_BYTES}"
+    )
+    index.files["size_bytes"] = chunks // files * len(CHUNK)
+    version = DatasetVersion(
+        project="default",
+        name="large",
+        version=1,
+        url="s3://large/",
+        format=index.summary.format,
+        digest=index.digest,
+        index="",
+        extent=index.extent,
+    )
+    pinned = PinnedDataset(dataset=version, lanes=lanes_for(index.extent, workers=RANKS))
+    return {
+        wire.Pinned: msgspec.msgpack.encode([pinned]),
+        wire.IndexOf: encode(index),
+        wire.Fetch: CHUNK,
+    }
+
+
+@contextmanager
+def _node(answers: Answers) -> Iterator[str]:
+    """Gives the variable that leads to it."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with suppress(ConnectionError):
+                while True:
+                    asked, _ = wire.receive(self.request, wire.Asked)
+                    wire.send(self.request, wire.Answer(), answers[type(asked.question)])
+
+    with (
+        tempfile.TemporaryDirectory() as short,  # the path of a socket has a limit
+        socketserver.ThreadingUnixStreamServer(path := f"{short}/data", Handler) as server,
+    ):
+        (serving := threading.Thread(target=server.serve_forever)).start()
+        try:
+            yield msgspec.json.encode(Address(path, "job", "stand-in")).decode()
+        finally:
+            server.shutdown()
+            serving.join()
