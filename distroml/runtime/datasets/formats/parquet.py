@@ -124,7 +124,8 @@ class _Footer:
             yield begin, one.total_compressed_size
 
     def open(self, window: _Window, int96_unit: str = "ns") -> pq.ParquetReader:
-        reader = pq.ParquetReader()
+        # pyarrow's own allocator maps fresh memory for each thread, which takes a fifth more time.
+        reader = pq.ParquetReader(memory_pool=pa.system_memory_pool())
         reader.open(
             window,
             metadata=self._metadata,

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
 
 import numpy as np
 
@@ -28,8 +27,8 @@ from distroml.runtime.datasets.stores.retrying import retried
 
 THREADS = 16
 """Chunks that are fetched at a time. They end when nothing is left to fetch."""
-DISK_THREADS, LARGE_CHUNK_BYTES = 4, 256 * 1024
-"""Large chunks of a directory cost work, not waiting. More threads would each touch fresh memory: a fifth more time."""
+DISK_THREADS, LARGE_CHUNK_BYTES = min(4, max(2, os.cpu_count() or 1)), 256 * 1024
+"""Large chunks of a directory cost work, not waiting. Each further thread touches fresh memory, which takes time."""
 IDLE_BYTES = 256 * 1024**2
 """Chunks that nobody needs now stay within this much memory, so a small dataset is decoded only once."""
 PASSED_BYTES = 16 * 1024**2
@@ -39,8 +38,8 @@ SHARED_BYTES = 64 * 1024**2
 UNPACKED_BYTES = 1024**3
 """What compressed chunks may take in memory, unless the variable says otherwise. The rest goes to temporary files."""
 UNPACKED_VARIABLE = "DISTROML_UNPACKED_BYTES"
-DECODERS = min(4, os.cpu_count() or 1)
-"""Chunks that are unpacked at a time. More than there are cores would only touch more memory."""
+DECODERS = 4
+"""Chunks that are unpacked at a time."""
 
 
 @dataclass(slots=True, eq=False)
@@ -66,6 +65,8 @@ class DecodedChunks:
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
+        self._given: dict[int, Rows] = {}
+        """Those of the held ones that were asked for."""
         passes = in_order and sum(one.index.extent.size_bytes for one in members) > IDLE_BYTES
         self._idle = Recent[int, _Entry](min(PASSED_BYTES, IDLE_BYTES) if passes else IDLE_BYTES)
         self._queue: deque[_Entry] = deque()
@@ -106,18 +107,21 @@ class DecodedChunks:
         """
         self._budget.trim()
         with self._changed:
-            with suppress(KeyError):  # mostly all are held and here
-                if None not in (found := [self._held[key].rows for key in keys]):
-                    return cast(list[Rows], found)
+            with suppress(KeyError):  # mostly all were given before
+                return list(map(self._given.__getitem__, keys))
             entries = self._hold(keys)
         if late := deque(entry for entry in entries if entry.rows is None):
             have_come = partial(self._have_come, late)
             waits.wait_until(have_come, lambda: self._name_of(late[0].key), self._problem, check)
-        return [entry.rows for entry in entries if entry.rows is not None]
+        found = [entry.rows for entry in entries if entry.rows is not None]
+        with self._changed:
+            self._given.update(one for one in zip(keys, found, strict=True) if one[0] in self._held)
+        return found
 
     def release(self, keys: Iterable[int]) -> None:
         with self._changed:
             for key in keys:
+                self._given.pop(key, None)
                 if (entry := self._held.pop(key, None)) is None:
                     continue
                 if entry.rows is None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 AHEAD_STEPS = 32
 AHEAD_BYTES = 256 * 1024**2
 """Chunks are fetched for so many steps, but beyond the next one no more than this much before their first use."""
-PLANNED_STEPS, PLANNED_SAMPLES, PLANNED_POSITIONS = 32, 16_384, 2**17
+PLANNED_STEPS, PLANNED_SAMPLES, PLANNED_POSITIONS = 64, 16_384, 2**17
 """Steps are worked out many at a time, within these limits: for few samples numpy's calls cost more than their work.
 Samples are the reader's own, positions those of all ranks."""
 

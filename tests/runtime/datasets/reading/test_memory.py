@@ -64,14 +64,14 @@ def test_samples_are_the_same_from_temporary_files(
 def test_a_reader_stays_within_its_budget(format: str, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv(UNPACKED_VARIABLE, str(4 * MIB))
     batches = iter(opened(write_dense(tmp_path, format, 16)).batches(32))
-    before = pa.total_allocated_bytes()
+    before = pa.system_memory_pool().bytes_allocated()
     tracemalloc.start()
     try:
         assert {len(text) for text in next(batches)["text"]} == {2**14}
         held = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert held + pa.total_allocated_bytes() - before < 10 * MIB
+    assert held + pa.system_memory_pool().bytes_allocated() - before < 10 * MIB
 
 
 @pytest.mark.parametrize("format", ["jsonl", "parquet"])
