@@ -1,4 +1,4 @@
-"""Arrays that are too large for a process to hold: mapped from a nameless temporary file, and gone through in blocks.
+"""Going through arrays that may be mapped from a file, without having them all in memory.
 
 A page of a map counts as the process's memory from its first use until it is handed back to the kernel's cache. For arrays
 in ordinary memory, handing back does nothing.
@@ -7,53 +7,14 @@ in ordinary memory, handing back does nothing.
 from __future__ import annotations
 
 import mmap
-import tempfile
-import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
-from typing import IO, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-IN_MEMORY_BYTES = 16 * 1024**2
-"""Up to here no file is made."""
 BLOCK_ROWS = 2**16
-
-WRITE_BYTES: Final = 2**16
-"""The kernel caches a file in pieces as large as its writes, and maps a whole piece for one value."""
 _PICKED_AT_ONCE: Final = 64
-
-
-def spooled(pieces: Iterable[bytes], what: str) -> memoryview:
-    """The pieces one after the other. If no file can be written they stay in memory, with a warning about ``what``."""
-    pieces, kept = iter(pieces), bytearray()
-    with ExitStack() as stack:
-        file: IO[bytes] | None = None
-        for piece in pieces:
-            kept += piece
-            if file is None and len(kept) <= IN_MEMORY_BYTES:
-                continue
-            try:
-                file = file or stack.enter_context(tempfile.TemporaryFile(buffering=0))
-                while kept:
-                    del kept[: file.write(kept[:WRITE_BYTES])]
-            except OSError as error:
-                warnings.warn(
-                    f"{what} cannot be written to a temporary file ({error.strerror}), so it stays in memory. Set TMPDIR "
-                    "to a directory with room.",
-                    stacklevel=1,
-                )
-                if file is not None:
-                    file.seek(0)
-                    kept[:0] = file.read()
-                break
-        else:
-            if file is not None:
-                return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-    for piece in pieces:
-        kept += piece
-    return memoryview(kept)
 
 
 def hand_back(values: NDArray[Any] | memoryview) -> None:

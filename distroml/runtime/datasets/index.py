@@ -32,6 +32,7 @@ from distroml.datasets import Extent, FormatName
 from distroml.errors import UNDECODABLE, InvalidDataset
 from distroml.runtime.data import paging
 from distroml.runtime.data.sums import PrefixSums
+from distroml.runtime.datasets.spooling import spooled
 from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
@@ -253,8 +254,8 @@ def decode(data: bytes) -> Index:
 
 def decode_stream(read: Callable[[int], bytes], size_bytes: int) -> Index:
     """The same for a reader, from a stream of so many bytes. A large one is never in memory, and cannot be changed."""
-    spooled = partial(paging.spooled, what="The index of a dataset")
-    return _decoded(SimpleNamespace(read=read), size_bytes, spooled)
+    join = partial(spooled, what="The index of a dataset")
+    return _decoded(SimpleNamespace(read=read), size_bytes, join)
 
 
 def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:

@@ -20,6 +20,7 @@ from blake3 import blake3
 from distroml.errors import InvalidDataset
 from distroml.runtime.data import paging, sums
 from distroml.runtime.datasets import index as indexes
+from distroml.runtime.datasets import spooling
 from distroml.runtime.datasets.index import CHUNK_ROW, FILE_ROW, Index, Summary
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -30,7 +31,7 @@ from tests.runtime.datasets.samples import write_dataset
 
 @pytest.fixture
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paging, "IN_MEMORY_BYTES", 100)
+    monkeypatch.setattr(spooling, "IN_MEMORY_BYTES", 100)
     monkeypatch.setattr(paging, "BLOCK_ROWS", 7)
     monkeypatch.setattr(sums, "PLAIN_COUNTS", 0)
 
@@ -91,7 +92,7 @@ def test_samples_are_the_same_from_a_mapped_index(
 
 
 def test_neither_the_table_nor_its_pages_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paging, "IN_MEMORY_BYTES", 2**20)
+    monkeypatch.setattr(spooling, "IN_MEMORY_BYTES", 2**20)
     monkeypatch.setattr(paging, "BLOCK_ROWS", 2**12)
     monkeypatch.setattr(sums, "PLAIN_COUNTS", 0)
     data = indexes.encode(made_up(100, 400_000))

@@ -19,7 +19,6 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
-from distroml.runtime.data.paging import WRITE_BYTES
 from distroml.runtime.datasets.fields import field_of, type_of
 from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.by_column import ByColumn, Getter
@@ -27,6 +26,7 @@ from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
 from distroml.runtime.datasets.formats.spilling import Sliced
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.spooling import WRITE_BYTES
 from distroml.runtime.datasets.value_types import (
     MAP,
     NO_FLOATS,

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from distroml.runtime.data.paging import WRITE_BYTES
 from distroml.runtime.datasets.formats.columns import batches_of
 from distroml.runtime.datasets.formats.interface import Chunk
 from distroml.runtime.datasets.formats.spilling import Spilled
+from distroml.runtime.datasets.spooling import WRITE_BYTES
 
 _OPTIONS = pa.ipc.IpcWriteOptions(use_threads=False, allow_64bit=True)
 

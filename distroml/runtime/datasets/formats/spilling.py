@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from distroml.runtime.data.paging import WRITE_BYTES
+from distroml.runtime.datasets.spooling import WRITE_BYTES
 
 SEGMENT_BYTES = 256 * 1024**2
 """Chunks share files of this size, so that thousands need few descriptors."""

@@ -264,4 +264,5 @@ def _first_pairs(ones: Numbers, others: Numbers) -> Numbers:
     """The places at which each pair of values is met first."""
     order = np.lexsort((others, ones))
     is_new = (np.diff(ones[order], prepend=-1) != 0) | (np.diff(others[order], prepend=-1) != 0)
-    return order[is_new]
+    firsts: Numbers = order[is_new]
+    return firsts
