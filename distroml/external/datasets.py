@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import tempfile
 import warnings
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
@@ -20,7 +22,7 @@ from distroml.datasets import Parsing, PinnedDataset
 from distroml.errors import InvalidRequest, NotFound, Unavailable
 from distroml.runtime.data.sizing import lanes_for
 from distroml.runtime.datasets import labels
-from distroml.runtime.datasets.index import Index, decode
+from distroml.runtime.datasets.index import Index, decode_stream
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.indexing.streams import once_back
 from distroml.runtime.datasets.node_link import NodeLink
@@ -94,8 +96,11 @@ def _tell_of_classes(found: Dataset) -> None:
 def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, Index]:
     """A version and its index, from a cluster."""
     version = client.dataset(reference, project=project or default_project())
-    index = decode(client.dataset_index(version["reference"], project=version["project"]))
-    return version, index
+    with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
+        path = Path(directory, "index")
+        client.download_dataset_index(version["reference"], path, project=version["project"])
+        with path.open("rb") as file:
+            return version, decode_stream(file.read, path.stat().st_size)
 
 
 def _weights(reference: Any) -> dict[Place, float]:

@@ -139,13 +139,16 @@ class DatasetCalls(Calls):
         """The encoded index, with which ``distroml.dataset`` reads the files."""
         with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
             target = Path(directory, "index")
-            await self._transport.download(
-                _path(reference, "index"),
-                target,
-                params={"project": project},
-                timeout_s=LONG_TIMEOUT_S,
-            )
+            await self.download_dataset_index(reference, target, project=project)
             return await asyncio.to_thread(target.read_bytes)
+
+    async def download_dataset_index(
+        self, reference: str, target: Path, *, project: str | None = None
+    ) -> None:
+        """The same into a file; that of 10 TiB has 200 MiB."""
+        await self._transport.download(
+            _path(reference, "index"), target, params={"project": project}, timeout_s=LONG_TIMEOUT_S
+        )
 
     async def verify_dataset(
         self,
@@ -282,6 +285,7 @@ class BlockingDatasetCalls:
     dataset_samples = blocking(DatasetCalls.dataset_samples)
     dataset_placement = blocking(DatasetCalls.dataset_placement)
     dataset_index = blocking(DatasetCalls.dataset_index)
+    download_dataset_index = blocking(DatasetCalls.download_dataset_index)
     verify_dataset = blocking(DatasetCalls.verify_dataset)
     prepare_dataset = blocking(DatasetCalls.prepare_dataset)
     dataset_task = blocking(DatasetCalls.dataset_task)

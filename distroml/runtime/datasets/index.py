@@ -385,7 +385,8 @@ def _plain(index: Index, summary: Summary) -> Iterator[bytes]:
     """``_Packed`` in MessagePack, byte for byte as msgspec writes it, but in pieces."""
     encoded = partial(msgspec.msgpack.encode, order="deterministic")
     yield bytes([_FIXMAP | len(_Packed.__struct_fields__)])
-    yield from map(encoded, ("format", FORMAT, "summary", summary, "names"))
+    format = WITH_QUERY if "query" in summary.settings else FORMAT
+    yield from map(encoded, ("format", format, "summary", summary, "names"))
     yield _array_head(len(index.names))
     for first in range(0, len(index.names), _NAMES_AT_ONCE):
         some = index.names[first : first + _NAMES_AT_ONCE]

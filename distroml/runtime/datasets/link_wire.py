@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Callable
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -122,6 +123,18 @@ def exactly(connection: socket.socket, size_bytes: int) -> bytes:
         pieces.append(piece)
         size_bytes -= len(piece)
     return b"".join(pieces)
+
+
+def reader(connection: socket.socket, size_bytes: int) -> Callable[[int], bytes]:
+    """Reads the next so many bytes in parts, like a file that ends after them."""
+
+    def read(wanted_bytes: int) -> bytes:
+        nonlocal size_bytes
+        part = exactly(connection, min(wanted_bytes, size_bytes))
+        size_bytes -= len(part)
+        return part
+
+    return read
 
 
 def limit_waits(connection: socket.socket, limit_s: int) -> None:

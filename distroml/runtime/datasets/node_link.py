@@ -27,7 +27,7 @@ from distroml.errors import (
     all_kinds,
 )
 from distroml.runtime.datasets import link_wire as wire
-from distroml.runtime.datasets.index import Index, Span, decode
+from distroml.runtime.datasets.index import Index, Span, decode_stream
 from distroml.runtime.datasets.link_variable import VARIABLE, Address, address_of
 from distroml.runtime.datasets.link_wire import Answer, Question
 from distroml.runtime.datasets.stores.direct import DirectSupply
@@ -82,7 +82,12 @@ class NodeLink:
         return msgspec.msgpack.decode(told, type=DatasetVersion)
 
     def index(self, version: DatasetVersion) -> Index:
-        return decode(self.ask(wire.IndexOf(version.reference))[1])
+        """It is decoded as it comes, since it may have hundreds of MiB."""
+        with self._reaching():
+            connection, answer, size_bytes = self._first(wire.IndexOf(version.reference), b"")
+            with connection:
+                _raise_problem(answer)
+                return decode_stream(wire.reader(connection, size_bytes), size_bytes)
 
     def previous_scans(self) -> bytes:
         """For a job that registers files; empty where none can be had."""
@@ -106,23 +111,26 @@ class NodeLink:
         return answer
 
     def answers(self, question: Question, data: bytes = b"") -> Iterator[tuple[Answer, bytes]]:
+        with self._reaching(), contextlib.ExitStack() as stack:
+            connection, answer, size_bytes = self._first(question, data)
+            stack.enter_context(connection)
+            while answer.more:
+                yield answer, wire.exactly(connection, size_bytes)
+                answer, size_bytes = wire.receive(connection, Answer)
+            last = wire.exactly(connection, size_bytes)
+            if len(idle := _idle.setdefault(self.address.path, deque())) < KEPT_CONNECTIONS:
+                stack.pop_all()
+                idle.append(connection)
+        _raise_problem(answer)
+        yield answer, last
+
+    @contextlib.contextmanager
+    def _reaching(self) -> Iterator[None]:
         try:
-            with contextlib.ExitStack() as stack:
-                connection, answer, size_bytes = self._first(question, data)
-                stack.enter_context(connection)
-                while answer.more:
-                    yield answer, wire.exactly(connection, size_bytes)
-                    answer, size_bytes = wire.receive(connection, Answer)
-                last = wire.exactly(connection, size_bytes)
-                if len(idle := _idle.setdefault(self.address.path, deque())) < KEPT_CONNECTIONS:
-                    stack.pop_all()
-                    idle.append(connection)
+            yield
         except OSError as error:
             why = "it is silent" if isinstance(error, BlockingIOError) else error.strerror or error
             raise DataAway(f"Node '{self.address.node}' gives no data now: {why}.") from None
-        if answer.problem:
-            raise _KINDS.get(answer.problem, DistroMLError)(answer.detail)
-        yield answer, last
 
     def _first(self, question: Question, data: bytes) -> tuple[socket.socket, Answer, int]:
         asked = wire.Asked(self.address.job_id, question)
@@ -167,6 +175,11 @@ class _NodeStore:
                 f"{self.url}. Make smaller files."
             )
         self.link.ask(wire.Write(self.url, name), data)
+
+
+def _raise_problem(answer: Answer) -> None:
+    if answer.problem:
+        raise _KINDS.get(answer.problem, DistroMLError)(answer.detail)
 
 
 def _exchange(

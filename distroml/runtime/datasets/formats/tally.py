@@ -148,9 +148,15 @@ def without_left_out(rows: Rows, chunk: Chunk) -> Rows:
 def kept_rows(chunk: Chunk) -> list[int]:
     """Their places among all."""
     left_out = chunk.note.get("left_out", [])
-    gaps = {number - chunk.detail for number in left_out[bisect_left(left_out, chunk.detail) :]}
-    kept = (row for row in itertools.count() if row not in gaps)
-    return list(itertools.islice(kept, chunk.rows))
+    at, kept = bisect_left(left_out, chunk.detail), list[int]()
+    for row in itertools.count():
+        if len(kept) == chunk.rows:
+            break
+        if at < len(left_out) and left_out[at] == chunk.detail + row:
+            at += 1
+        else:
+            kept.append(row)
+    return kept
 
 
 def _short(reason: object) -> str:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import chain
 from typing import Any, TypeAlias
 
@@ -47,11 +46,6 @@ def collate(samples: Sequence[Any], dtypes: Dtypes = None) -> Any:
     if stacked.dtype == np.uint64:  # numpy has two types of that name, and torch takes one
         stacked = stacked.view(np.uint64)
     return torch.from_numpy(stacked) if torch else stacked
-
-
-def collate_of(members: Sequence[Member]) -> Callable[[Sequence[Any]], Any]:
-    """For samples as these datasets give them: a field has the same type in every batch."""
-    return partial(collate, dtypes=dtypes_of(members))
 
 
 def dtypes_of(members: Sequence[Member]) -> dict[str, Dtypes]:
