@@ -229,8 +229,8 @@ async def test_nodes_that_share_a_key_form_a_cluster_and_one_with_another_key_st
         leader = await cluster.leader()
         follower = next(name for name in cluster.nodes if name != leader)
         await cluster.nodes[follower].stop()
-        # the others have read their file already, so only this node gets another key
-        (tmp_path / "ours.key").write_text((tmp_path / "foreign.key").read_text())
+        cluster.nodes[follower].drop_flag("--cluster-key-file")
+        cluster.nodes[follower].arguments += ["--cluster-key-file", str(tmp_path / "foreign.key")]
         cluster.nodes[follower].start()
         async with cluster.client(leader) as client:
             job_id = (await client.submit(SEED_SPEC))["job_id"]
