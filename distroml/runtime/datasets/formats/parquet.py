@@ -77,13 +77,18 @@ class Parquet:
             leaves = [at for at, path in enumerate(file.column_paths) if path[0] in chunk.wanted]
             times = [at for at in times if at in leaves]
             leaves = leaves or [0]  # without a column the rows would not be counted
-        # One by one, since pyarrow cannot read several at once where lists or structs hold dictionaries.
-        read = partial(file.read_row_group, use_threads=False)
-        table = pa.concat_tables(read(one, leaves) for one in groups)
+        table = _table_of(file, groups, leaves)
         if times:
-            read = partial(footer.open(window, "us").read_row_group, use_threads=False)
-            table = int96.mended(table, pa.concat_tables(read(one, times) for one in groups))
+            table = int96.mended(table, _table_of(footer.open(window, "us"), groups, times))
         return tables.rows_of(table, chunk)
+
+
+def _table_of(file: pq.ParquetReader, groups: list[int], leaves: list[int] | None) -> pa.Table:
+    try:  # at once, which saves the copy that would join them
+        return file.read_row_groups(groups, leaves, use_threads=False)
+    except pa.ArrowNotImplementedError:  # lists or structs hold dictionaries
+        read = partial(file.read_row_group, use_threads=False)
+        return pa.concat_tables(read(one, leaves) for one in groups)
 
 
 class _Footer:
