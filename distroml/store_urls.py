@@ -106,7 +106,10 @@ def _parsed(name: str, field: str, schemes: Mapping[str, Mapping[str, _Check]]) 
     if "@" in url.netloc:
         raise _credentials(field, url.scheme)
     if url.fragment or "#" in name:
-        raise InvalidSpec(f"{field}: the URL of a store has no part after '#'.", field=field)
+        raise InvalidSpec(
+            f"{field}: the URL of a store has no part after '#'; in a name, write it as %23.",
+            field=field,
+        )
     known = schemes[url.scheme]
     found: dict[str, str] = {}
     for key, value in options:
