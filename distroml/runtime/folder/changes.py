@@ -18,7 +18,7 @@ from distroml.runtime.folder.notices import Notices
 from distroml.runtime.folder.saves import DOUBT_S, PATIENCE_S, QUIET_S, Written, shape_of
 from distroml.runtime.folder.scanning import Listing, Scanner, Stamp, Stamps
 from distroml.runtime.folder.versions import Versions
-from distroml.runtime.folder.writers import Writers
+from distroml.runtime.folder.writers import Writers, runs
 from distroml.trees import parents_of
 
 COMPARED_BYTES = 4096
@@ -143,6 +143,9 @@ class Finder:
         ledger.opened = {
             path: one for path, one in ledger.opened.items() if path in changes.written
         }
+        ledger.openers = {
+            path: pids for path, pids in ledger.openers.items() if path in ledger.opened
+        }
         self._opened_s = {path: at for path, at in self._opened_s.items() if path in ledger.opened}
         if changes.saved_ns > self._saved_ns:
             self._saved_s = self._dated(changes.saved_ns)
@@ -164,9 +167,12 @@ class Finder:
                 contextlib.suppress(FileNotFoundError, NotADirectoryError),
                 Held(self._scanner.root / path) as file,
             ):
-                if file.freeze():
+                is_closed = file.freeze()
+                holders = [] if is_closed else file.holders()
+                # A small file is closed sooner than its writer is found.
+                if is_closed or (not holders and file.freeze()):
                     closed[path] = file.stamp
-                elif self._begins_to_stand(path, file, changes, ranks):
+                elif self._begins_to_stand(path, file, holders, changes, ranks):
                     changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
                 else:
                     changes.open.add(path)
@@ -189,10 +195,11 @@ class Finder:
         return found
 
     def is_abandoned(self, path: str) -> bool:
-        """Whether nobody has a file open, and it is cut short or was open when it was last seen."""
-        complete = self.is_complete(path)
+        """Whether nobody has a file open, and it is cut short or was last seen open in a process that may have died."""
+        complete, pids = self.is_complete(path), self._ledger.openers.get(path)
+        may_be_cut = path in self._ledger.opened and not (pids and all(map(runs, pids)))
         with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
-            return file.freeze() and (complete is False or path in self._ledger.opened)
+            return file.freeze() and (complete is False or may_be_cut)
         return False
 
     def is_complete(self, path: str) -> bool | None:
@@ -231,8 +238,11 @@ class Finder:
             return not self._stands(path, file.stamp) or file.freeze()
         return True
 
-    def _begins_to_stand(self, path: str, file: Held, changes: Changes, ranks: Ranks) -> bool:
-        ledger, holders = self._ledger, file.holders()
+    def _begins_to_stand(
+        self, path: str, file: Held, holders: list[Holder], changes: Changes, ranks: Ranks
+    ) -> bool:
+        ledger = self._ledger
+        ledger.openers[path] = [one.pid for one in holders]
         if path not in ledger.opened and not ranks.training:
             self._early.add(path)
         ledger.opened.setdefault(path, file.stamp.changed_ns)

@@ -67,6 +67,8 @@ class Ledger(Struct, kw_only=True):
     """Newer files that a script has finished."""
     opened: dict[str, int] = {}
     """Files that were being written when they were last seen, and when (by the clock of files) that was first so."""
+    openers: dict[str, list[int]] = {}
+    """The processes that had them open."""
     standing: Stamps = {}
     """Those that stay open beside saves, such as logs and maps, as they were when that was found."""
     in_place: set[str] = set()

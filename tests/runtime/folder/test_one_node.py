@@ -272,6 +272,16 @@ def test_what_a_survivor_wrote_stays_and_only_what_a_death_cut_short_goes(
         assert rank.files == files | {"other.json": "{}"}
 
 
+def test_a_file_that_a_survivor_closes_after_the_death_stays(world: World) -> None:
+    survivor, other = world.start("aa")
+    survivor.do("begin('model.pt', '1')")
+    other.do("begin('other.pt', 'half')")
+    until(lambda: survivor.ledger.opened.keys() == {"model.pt", "other.pt"}, "a look")
+    other.kill()
+    survivor.do("left_open.pop().close()")
+    assert world.restart("aa", survivors=(0,))[0].files == {"model.pt": "1"}
+
+
 def test_a_script_that_is_never_quiet_makes_progress(world: World) -> None:
     (rank,) = world.start("a")
     rank.do(
