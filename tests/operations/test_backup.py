@@ -112,8 +112,11 @@ async def test_jobs_go_on_from_a_backup_and_later_files_stay(
         calm = {one: await client.wait(one, timeout_s=90) for one in (local, shared, scripted)}
         later = await client.submit(script)
         await client.wait(later["job_id"], timeout_s=90)
+        logs = b.data_dir / "history" / later["job_id"]
         await cluster.until(
-            lambda: asyncio.to_thread((b.data_dir / "history" / later["job_id"]).exists),
+            lambda: asyncio.to_thread(
+                lambda: sum(one.stat().st_size for one in logs.glob("*.seg"))
+            ),
             bool,
             "logs",
         )
