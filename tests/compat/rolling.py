@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 from chaos.api import Answer, Api
 from distroml.client import AsyncClient
+from distroml.errors import Conflict
 from distroml.local_cluster import LocalCluster
 
 PATIENCE_S = 90.0
@@ -31,7 +32,10 @@ async def replace(cluster: LocalCluster, name: str, environ: Mapping[str, str]) 
         assert await node.stop() == 0, node.log_tail()
         node.start(environ)
         await cluster.wait_ready(name, timeout_s=PATIENCE_S)
-        await client.drain(name, undo=True)
+        try:
+            await client.drain(name, undo=True)
+        except Conflict:  # an older version refuses once, if it has yet to apply the restart
+            await client.drain(name, undo=True)
 
 
 @asynccontextmanager

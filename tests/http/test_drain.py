@@ -6,6 +6,7 @@ import pytest
 
 from distroml import commands as c
 from distroml.model import NodeStatus
+from tests.builders import node
 from tests.http.node import Api
 
 PATH = "/api/cluster/nodes/a/drain"
@@ -64,3 +65,18 @@ async def test_the_drain_of_a_node_that_is_gone_is_taken_back(api: Api, gone: No
         assert back.status == 200
     now = api.node.state().nodes["a"]
     assert (now.status, now.drained) == (gone, False)
+
+
+async def test_a_restart_that_the_asked_node_has_yet_to_apply_is_no_conflict(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = api.node.propose
+
+    async def after_a_restart(command: c.AnyCommand, timeout_s: float) -> c.Outcome:
+        monkeypatch.undo()
+        assert not api.node.apply(node("a", incarnation=2)).error
+        return await propose(command, timeout_s)
+
+    monkeypatch.setattr(api.node, "propose", after_a_restart)
+    assert (await api.call("POST", PATH, json={})).status == 200
+    assert api.node.state().nodes["a"].drained

@@ -183,22 +183,24 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
     shape = '{"drain": true} or {"drain": false}'
     wish = await _wish(call, DrainRequest, shape=shape, field="drain")
     services, name = call.services, call.request.match_info["name"]
-    node = services.state().nodes.get(name)
-    if node is None:
-        known = ", ".join(sorted(services.state().nodes)) or "none"
-        raise NotFound(f"There is no node '{name[:100]}'; there are: {known}.")
-    command = SetNodeStatus(
-        name=name,
-        incarnation=node.incarnation,
-        status=NodeStatus.DRAINING if wish.drain else NodeStatus.ALIVE,
-        reason="drained by request" if wish.drain else "drained no longer, by request",
-        drained=wish.drain,
-        deadline=deadline_of(services, name, wish.deadline_s, drain=wish.drain),
-    )
-    outcome = await services.propose(command, call.settings.write_timeout_s)
-    if outcome.error:
-        raise Conflict(f"Node '{name}' changed meanwhile: {outcome.detail}")
-    return await get_nodes(call, Read())
+    # This node may not have applied a restart of that one yet. It has once its command is refused.
+    for _ in range(2):
+        node = services.state().nodes.get(name)
+        if node is None:
+            known = ", ".join(sorted(services.state().nodes)) or "none"
+            raise NotFound(f"There is no node '{name[:100]}'; there are: {known}.")
+        command = SetNodeStatus(
+            name=name,
+            incarnation=node.incarnation,
+            status=NodeStatus.DRAINING if wish.drain else NodeStatus.ALIVE,
+            reason="drained by request" if wish.drain else "drained no longer, by request",
+            drained=wish.drain,
+            deadline=deadline_of(services, name, wish.deadline_s, drain=wish.drain),
+        )
+        outcome = await services.propose(command, call.settings.write_timeout_s)
+        if not outcome.error:
+            return await get_nodes(call, Read())
+    raise Conflict(f"Node '{name}' changed meanwhile: {outcome.detail}")
 
 
 _READS = tuple(
