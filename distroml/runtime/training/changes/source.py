@@ -8,6 +8,7 @@ import inspect
 import linecache
 import sys
 import sysconfig
+import threading
 from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType, MethodType, ModuleType
@@ -22,6 +23,7 @@ UNKNOWN: Final = object()
 """Stands for an object that only a run would show."""
 MAX_PARSED_FILES = 8
 _LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_parsing = threading.Lock()
 
 
 def definition_of(function: FunctionType) -> Definition | None:
@@ -35,7 +37,7 @@ def definition_of(function: FunctionType) -> Definition | None:
 def _definitions(file: str) -> dict[tuple[int, str], Definition]:
     found: dict[tuple[int, str], Definition] = {}
     with suppress(SyntaxError, ValueError):
-        waiting: list[ast.AST] = [ast.parse("".join(linecache.getlines(file)))]
+        waiting: list[ast.AST] = [_parsed("".join(linecache.getlines(file)))]
         while waiting:
             node = waiting.pop()
             if isinstance(node, ast.FunctionDef):
@@ -45,6 +47,14 @@ def _definitions(file: str) -> dict[tuple[int, str], Definition]:
                 found[node.lineno, "<lambda>"] = node
             waiting += ast.iter_child_nodes(node)
     return found
+
+
+def _parsed(text: str) -> ast.Module:
+    """Python 3.11 counts the depth of all parses in one place, and fails if another runs during a garbage collection in this one."""
+    with _parsing:
+        with suppress(SystemError):
+            return ast.parse(text)
+        return ast.parse(text)
 
 
 def function_of(thing: object) -> tuple[FunctionType | None, object]:
