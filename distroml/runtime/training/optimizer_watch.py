@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -45,10 +45,7 @@ class OptimizerWatch:
         """Optimizers that made a step since ``begin``."""
         self.idle: list[Optimizer] = []
         """Those of them that had no gradient at all."""
-        self._hooks = (
-            register_optimizer_step_pre_hook(self.before_step),
-            register_optimizer_step_post_hook(self.after_step),
-        )
+        _hooks.add(self)
 
     def begin(self) -> None:
         """A training step begins in this thread."""
@@ -61,15 +58,14 @@ class OptimizerWatch:
 
     def close(self) -> None:
         """Stop watching."""
-        for hook in self._hooks:
-            hook.remove()
+        if _current() is self:
+            self.end()
+        _hooks.discard(self)
 
     def before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """Torch's hook; what it returns takes the place of the arguments."""
-        if getattr(_in_thread, "watch", None) is not self:
-            return None
+        """What it returns takes the place of the step's arguments."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         self._casting = closure is None and torch.is_autocast_enabled(self._device_type)
         if closure is not None:  # it computes the gradients, and the model as the step did
@@ -104,14 +100,50 @@ class OptimizerWatch:
     def after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Torch's hook."""
-        if getattr(_in_thread, "watch", None) is not self:
-            return
+        """The optimizer has made its step."""
         if not any(one is optimizer for one in self.used):
             self.used.append(optimizer)
         if self._casting:
             torch.set_autocast_enabled(self._device_type, True)
             torch.clear_autocast_cache()  # it holds the weights as they were
+
+
+def _current() -> OptimizerWatch | None:
+    return getattr(_in_thread, "watch", None)
+
+
+class _GlobalHooks:
+    """One pair of torch's hooks for all watches: torch fails a step during which another thread adds or removes one."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._watches: set[OptimizerWatch] = set()
+        self._registered = ExitStack()
+
+    def add(self, watch: OptimizerWatch) -> None:
+        with self._lock:
+            if not self._watches:
+                self._registered.enter_context(register_optimizer_step_pre_hook(self._before))
+                self._registered.enter_context(register_optimizer_step_post_hook(self._after))
+            self._watches.add(watch)
+
+    def discard(self, watch: OptimizerWatch) -> None:
+        with self._lock:
+            self._watches.discard(watch)
+            if not self._watches:
+                self._registered.close()
+
+    @staticmethod
+    def _before(*step: Any) -> Any:
+        return watch.before_step(*step) if (watch := _current()) else None
+
+    @staticmethod
+    def _after(*step: Any) -> None:
+        if watch := _current():
+            watch.after_step(*step)
+
+
+_hooks = _GlobalHooks()
 
 
 @contextmanager
@@ -121,7 +153,7 @@ def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
     Args:
         is_seen: whether torch's hooks tell of the step of ``optimizer`` itself.
     """
-    watch: OptimizerWatch | None = getattr(_in_thread, "watch", None)
+    watch = _current()
     if watch and not is_seen:
         watch.before_step(optimizer, (optimizer,), {})
     _in_thread.watch, _in_thread.is_within = None, True

@@ -195,8 +195,10 @@ def test_parameters_may_be_left_out(world_size: int) -> None:
     counts = [[2, 2]] * 3
 
     def left_out(leave_out: Callable[[int], bool]) -> dict[str, torch.Tensor]:
-        adapter = Partial(leave_out)
-        return run_ranks(world_size, lambda group: train(group, counts, adapter=adapter))[0]
+        # An adapter holds the state of its rank, so the threads must not share one.
+        return run_ranks(
+            world_size, lambda group: train(group, counts, adapter=Partial(leave_out))
+        )[0]
 
     nowhere_used = left_out(lambda shard: True)
     assert torch.equal(nowhere_used["3.weight"], MODEL.state_dict()["3.weight"])
