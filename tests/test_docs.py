@@ -18,8 +18,8 @@ from distroml.spec import convert_spec
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
-COMMAND_LINE = (ROOT / "docs" / "command-line.md").read_text()
-API = (ROOT / "docs" / "api.md").read_text()
+COMMAND_LINE = (ROOT / "docs" / "reference" / "command-line.md").read_text()
+API = (ROOT / "docs" / "reference" / "api.md").read_text()
 DOCUMENTS = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md")))
 EXAMPLES = sorted(
     path for path in (ROOT / "examples").iterdir() if path.suffix in (".json", ".yaml", ".toml")

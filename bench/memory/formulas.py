@@ -1,4 +1,4 @@
-"""What docs/strategies.md says that a worker needs, for four workers on one host."""
+"""What docs/guides/strategies.md says that a worker needs, for four workers on one host."""
 
 from __future__ import annotations
 

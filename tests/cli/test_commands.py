@@ -307,7 +307,7 @@ def test_a_request_that_nobody_answers_is_given_up(cli: Cli, serve: Serve) -> No
 def test_help_and_manual_explain_all_exit_codes_and_no_others() -> None:
     ends = {0, 1, EXIT_USAGE, EXIT_INTERRUPTED, *(kind.exit_code for kind in all_kinds())}
     assert {int(code) for code in re.findall(r"^  (\d+) ", EPILOGUE, re.MULTILINE)} == ends
-    pages = [page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))]
+    pages = [page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))]
     (table,) = [page.split(CODES)[1].split("\n\n")[0] for page in pages if CODES in page]
     assert {int(code) for code in re.findall(r"^\| (\d+) \|", table, re.MULTILINE)} == ends
 

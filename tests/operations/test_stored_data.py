@@ -1,4 +1,4 @@
-"""The commands of ``docs/checkpoints.md`` for a lost cluster's store and for the files of removed jobs, on real nodes."""
+"""The commands of ``docs/guides/checkpoints.md`` for a lost cluster's store and for the files of removed jobs, on real nodes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,18 @@ async def test_files_keep_their_project_and_count_until_all_nodes_have_deleted_t
         for node in cluster.nodes.values():
             committed(FileStore(node.store_dir), project="speech")
         await client.create_project("vision")
-        with Procedure("checkpoints.md", "After the loss of a whole cluster", cluster) as page:
+        with Procedure(
+            "guides/checkpoints.md", "After the loss of a whole cluster", cluster
+        ) as page:
             assert "project 'speech', which this cluster does not have" in await page.run()
             assert "it belongs to project 'speech'" in await page.run()
             assert re.search(rf"{JOB} .* vision", await page.run())
 
         await cluster.nodes["c"].stop()
         await cluster.wait_ready("a")
-        with Procedure("checkpoints.md", "Files of removed jobs", cluster, {"ID": JOB}) as page:
+        with Procedure(
+            "guides/checkpoints.md", "Files of removed jobs", cluster, {"ID": JOB}
+        ) as page:
             await page.run("distroml rm")
             await page.run_until("distroml checkpoint leftovers", lambda said: JOB in said)
             usage = (await client.project("vision"))["usage"]
